@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_host::config::tls::NbdTls;
+use blkrepl_nbd::device::write_through;
 use blkrepl_nbd::keepalive::{self, KeepaliveTimeouts};
 use blkrepl_nbd::{
     ClientNegotiation, ClientOptions, ExportFacts, Membership, NbdError, OptionErrorKind, ServerAddress,
@@ -48,6 +49,7 @@ pub struct NbdAccess(Arc<SharedAccess>, Wishes);
 pub(crate) struct Wishes {
     pub only_reads: bool,
     pub shuns_kernel_tls: bool,
+    pub writes_through: bool,
 }
 
 /// What does the TLS of a device's connection.
@@ -229,6 +231,12 @@ impl NbdAccess {
             link = self.try_link(target, volume, membership, options, true);
         }
         let link = link?;
+        if self.1.writes_through
+            && !write_through(&link.connection).map_err(|error| NbdError::Disconnected(error.to_string()))?
+        {
+            let message = "this node is too old for --write-through; upgrade it".into();
+            return Err(NbdError::Refused { kind: OptionErrorKind::Unsupported, message });
+        }
         if matches!(target, ServerAddress::Tcp { .. }) && link.encrypted != Some(Encryptor::Keeper) {
             keepalive::watch(&link.connection, PRIMARY_KEEPALIVE)
                 .map_err(|error| NbdError::Disconnected(error.to_string()))?;

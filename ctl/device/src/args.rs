@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::anyhow;
 use blkrepl_api::time::seconds;
+use blkrepl_cluster::Via;
 use blkrepl_host::args::path;
 use blkrepl_nbd::ServerAddress;
 use clap::Args;
 
-use crate::device::parse_node;
+use crate::device::{DeviceId, parse_node};
 use crate::locator::target_of;
 
 /// `blkrepl map`.
@@ -16,9 +17,23 @@ use crate::locator::target_of;
 pub struct MapArgs {
     /// Name of the volume, or of a snapshot such as db@monday. The device of a snapshot is read-only.
     pub volume: String,
-    /// The device, such as /dev/nbd0 [default: one that is free].
+    /// The device, such as /dev/nbd0 or /dev/ublkb0 [default: one that is free].
     #[arg(value_name = "DEVICE", value_parser = parse_node)]
-    pub device: Option<u32>,
+    pub device: Option<DeviceId>,
+    /// The driver: nbd, or ublk, which needs Linux 6.12 and is faster on the primary's machine [default: that of the
+    /// named or existing device, or else nbd].
+    #[arg(long, value_name = "DRIVER")]
+    pub via: Option<Via>,
+    /// Offer no node the queue of a ublk device. For tests that have all nodes on one machine.
+    #[arg(long, hide = true)]
+    pub only_relay: bool,
+    /// Make no new device.
+    #[arg(long, hide = true, overrides_with = "only_existing")]
+    pub only_existing: bool,
+    /// Make each write stable at once, so that the kernel sends no flushes. This speeds up commits on a volume with
+    /// `--durability always`.
+    #[arg(long)]
+    pub write_through: bool,
     /// NBD address of a node of the cluster; may be repeated. One reachable node is enough, since it knows the others
     /// [default: the nodes in --config].
     #[arg(long = "node", value_name = "HOST:PORT", value_parser = parse_nbd_address, conflicts_with = "config")]

@@ -1,16 +1,20 @@
-//! The kernel's NBD devices that are mapped to volumes, as read from sysfs.
+//! The block devices that are mapped to volumes, as read from sysfs.
 //!
-//! The kernel is the only record of what is mapped: each device carries a [`DeviceIdentity`] that outlives every
-//! process. This module only reads sysfs, and never changes a device.
+//! Each device has a [`DeviceIdentity`] that outlives every process. The kernel keeps that of an nbd device, and a file
+//! in /run that of a ublk device. This module only reads, and never changes a device.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
 
 use anyhow::{Context, Result, anyhow, bail};
+use blkrepl_cluster::Via;
 use blkrepl_host::config::check_name;
 use blkrepl_host::users::{self, Tree};
 use blkrepl_nbd::split_export;
+
+use crate::entry::Entry;
 
 const PREFIX: &str = "blkrepl";
 /// Marker in the low 32 bits of a client session id. It says that the next 32 bits hold a tenure.
@@ -18,7 +22,7 @@ const BEARS_TENURE: u32 = u32::from_be_bytes(*b"tenu");
 /// Bytes in a sector, as sysfs counts.
 const SECTOR: u64 = 512;
 
-/// Identifies a device's volume and client session. The kernel stores it as the device's backend identifier.
+/// Identifies a device's volume and client session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceIdentity {
     /// The volume's name, or `VOLUME@NAME` for a snapshot.
@@ -84,11 +88,11 @@ impl FromStr for DeviceIdentity {
     }
 }
 
-/// An NBD device that is mapped to a volume.
+/// A device that is mapped to a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapped {
-    /// The device's index: N in `/dev/nbdN`.
-    pub index: u32,
+    /// Which device it is.
+    pub id: DeviceId,
     /// Its volume and client session.
     pub identity: DeviceIdentity,
     /// The device's size in bytes.
@@ -100,47 +104,87 @@ pub struct Mapped {
 impl Mapped {
     /// Its device node.
     pub fn node(&self) -> PathBuf {
-        node(self.index)
+        self.id.node()
     }
 
     /// Describes what uses the device; `None` if no user is visible.
     pub(crate) fn user(&self) -> Option<String> {
-        users::user_of(&sysfs(self.index))
+        users::user_of(&self.id.sysfs())
     }
 
     /// The device, its partitions, and what is built on them.
     pub fn tree(&self) -> Tree {
-        Tree::with_holders(&sysfs(self.index))
+        Tree::with_holders(&self.id.sysfs())
     }
 }
 
-/// The path `/dev/nbdN` for index N.
-pub(crate) fn node(index: u32) -> PathBuf {
-    PathBuf::from(format!("/dev/nbd{index}"))
+/// Which device of this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DeviceId {
+    /// Its driver.
+    pub via: Via,
+    /// N in /dev/nbdN or /dev/ublkbN.
+    pub index: u32,
 }
 
-/// The sysfs directory of a device.
-pub(crate) fn sysfs(index: u32) -> PathBuf {
-    PathBuf::from(format!("/sys/block/nbd{index}"))
+impl DeviceId {
+    pub(crate) fn nbd(index: u32) -> Self {
+        Self { via: Via::Nbd, index }
+    }
+
+    pub(crate) fn ublk(index: u32) -> Self {
+        Self { via: Via::Ublk, index }
+    }
+
+    /// From the kernel's name, such as nbd0.
+    fn named(name: &str) -> Option<Self> {
+        let index = name.trim_start_matches(char::is_alphabetic).parse().ok()?;
+        [Self::nbd(index), Self::ublk(index)].into_iter().find(|id| id.to_string() == name)
+    }
+
+    pub(crate) fn node(self) -> PathBuf {
+        format!("/dev/{self}").into()
+    }
+
+    /// Its directory in sysfs, or what is left of that.
+    pub(crate) fn sysfs(self) -> PathBuf {
+        let dir = PathBuf::from(format!("/sys/block/{self}"));
+        if self.via.is_nbd() || dir.exists() { dir } else { Entry::of(self.index).dir }
+    }
+
+    /// A number in that directory.
+    pub(crate) fn number(self, file: &str) -> Option<u64> {
+        fs::read_to_string(self.sysfs().join(file)).ok()?.trim().parse().ok()
+    }
 }
 
-/// The number in the name of a device node such as `/dev/nbd0`.
+impl fmt::Display for DeviceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", if self.via.is_nbd() { "nbd" } else { "ublkb" }, self.index)
+    }
+}
+
+/// The device with a path such as `/dev/nbd0`.
 ///
 /// # Errors
 /// A sentence that says what is allowed.
-pub(crate) fn parse_node(text: &str) -> Result<u32> {
-    let digits = text.strip_prefix("/dev/nbd").unwrap_or_default();
-    let good = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    let index = digits.parse().ok().filter(|_| good && (digits == "0" || !digits.starts_with('0')));
-    index.ok_or_else(|| anyhow!("'{text}' is not an NBD device; they are named /dev/nbd0, /dev/nbd1, ..."))
+pub(crate) fn parse_node(text: &str) -> Result<DeviceId> {
+    let id = text.strip_prefix("/dev/").and_then(DeviceId::named);
+    id.ok_or_else(|| {
+        anyhow!("'{text}' is not an NBD device such as /dev/nbd0, nor a ublk device such as /dev/ublkb0")
+    })
 }
 
 /// The identity of a device; `None` if blkrepl has not mapped it.
 ///
 /// # Errors
 /// sysfs cannot be read: it is unknown then whether the device is mapped.
-pub(crate) fn identity(index: u32) -> io::Result<Option<DeviceIdentity>> {
-    match fs::read_to_string(sysfs(index).join("backend")) {
+pub(crate) fn identity(id: DeviceId) -> io::Result<Option<DeviceIdentity>> {
+    match if id.via.is_nbd() {
+        fs::read_to_string(id.sysfs().join("backend"))
+    } else {
+        Entry::of(id.index).identity()
+    } {
         Ok(text) => Ok(text.trim().parse().ok()),
         // The device is not configured, or was removed during the read.
         Err(e) if e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::ENODEV) => Ok(None),
@@ -152,12 +196,11 @@ pub(crate) fn identity(index: u32) -> io::Result<Option<DeviceIdentity>> {
 ///
 /// # Errors
 /// As [`identity`].
-pub(crate) fn mapped(index: u32) -> io::Result<Option<Mapped>> {
-    let Some(identity) = identity(index)? else { return Ok(None) };
-    let number = |name: &str| fs::read_to_string(sysfs(index).join(name)).ok()?.trim().parse::<u64>().ok();
-    let block_size = number("queue/logical_block_size").and_then(|size| u32::try_from(size).ok());
-    let size = number("size").map(|sectors| sectors * SECTOR);
-    Ok(size.zip(block_size).map(|(size, block_size)| Mapped { index, identity, size, block_size }))
+pub(crate) fn mapped(id: DeviceId) -> io::Result<Option<Mapped>> {
+    let Some(identity) = identity(id)? else { return Ok(None) };
+    let block_size = id.number("queue/logical_block_size").and_then(|size| u32::try_from(size).ok());
+    let size = id.number("size").map(|sectors| sectors * SECTOR);
+    Ok(size.zip(block_size).map(|(size, block_size)| Mapped { id, identity, size, block_size }))
 }
 
 /// All devices that are mapped to volumes, sorted by index.
@@ -165,13 +208,12 @@ pub(crate) fn mapped(index: u32) -> io::Result<Option<Mapped>> {
 /// # Errors
 /// sysfs cannot be read.
 pub fn all() -> Result<Vec<Mapped>> {
-    let mut indexes: Vec<u32> = fs::read_dir("/sys/block")
-        .map_err(|error| anyhow!("cannot list /sys/block: {error}"))?
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.strip_prefix("nbd")?.parse().ok())
-        .collect();
-    indexes.sort_unstable();
-    let devices = indexes.into_iter().filter_map(|index| mapped(index).transpose());
-    devices.collect::<io::Result<_>>().context("cannot read the NBD devices in /sys/block")
+    let disks = fs::read_dir("/sys/block").map_err(|error| anyhow!("cannot list /sys/block: {error}"))?;
+    let entries = disks.chain(fs::read_dir(blkrepl_host::ublk::DIR).into_iter().flatten());
+    let ids =
+        BTreeSet::from_iter(entries.filter_map(|entry| DeviceId::named(entry.ok()?.file_name().to_str()?)));
+    let devices = ids.into_iter().filter_map(|id| mapped(id).transpose());
+    devices.collect::<io::Result<_>>().context("cannot read the devices in /sys/block")
 }
 
 /// Finds a mapped device. `which` is the volume's name or the device's path.
@@ -229,8 +271,8 @@ mod tests {
 
     #[test]
     fn a_device_node_is_named_as_the_kernel_names_it() {
-        assert_eq!(parse_node("/dev/nbd0").unwrap(), 0);
-        assert_eq!(parse_node("/dev/nbd15").unwrap(), 15);
+        assert_eq!(parse_node("/dev/nbd0").unwrap(), DeviceId::nbd(0));
+        assert_eq!(parse_node("/dev/ublkb15").unwrap(), DeviceId::ublk(15));
         for strange in
             ["nbd0", "/dev/nbd", "/dev/nbd01", "/dev/nbd+1", "/dev/nbd1p1", "/dev/sda", "/dev/nbd99999999999"]
         {

@@ -19,16 +19,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::access::Encryptor;
 use crate::device::{self, DeviceIdentity};
-use crate::front_end::FrontEnd;
+use crate::front_end::{FrontEnd, shut_down};
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::{kernel_tls, refuser};
-use crate::record::Recorder;
+use crate::record::{CANNOT_GROW, Recorder};
 use crate::stall::StallDetector;
 
 /// Interval for asking the nodes who is primary, and for checking the device.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// First and longest pause between two searches for the primary.
-const SEARCH_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
+/// Shortest and longest pause between two searches for the primary. In between, it is a quarter of the time so far.
+const SEARCH_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 /// Interval between two warnings that no primary is found.
 pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the kernel may take to notice that a connection was shut down.
@@ -47,7 +47,7 @@ pub(crate) enum KeeperExit {
 }
 
 /// A keeper of one device.
-pub(crate) struct Keeper<'a, F> {
+pub(crate) struct Keeper<'a, F: ?Sized> {
     front: &'a mut F,
     locator: Locator,
     recorder: Recorder,
@@ -70,7 +70,7 @@ pub(crate) struct Keeper<'a, F> {
     was_encrypted: bool,
 }
 
-impl<'a, F: FrontEnd> Keeper<'a, F> {
+impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
     fn new(front: &'a mut F, locator: Locator, mut recorder: Recorder) -> Self {
         recorder.has_certificates(locator.access().given_folder());
         Self {
@@ -129,11 +129,16 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             tracing::warn!("volume {}: {}", self.front.identity().volume, kernel_tls::XFS_WARNING);
         }
         self.recorder.encrypts(encrypted);
+        self.recorder.routes(self.front.route());
     }
 
     /// Warns of anything that would make a failover fail, while there is time to fix it.
     fn look_ahead(&mut self) {
-        let warning = self.locator.access().warning();
+        let warning = self
+            .locator
+            .access()
+            .warning()
+            .or_else(|| self.recorder.last().outgrown.then(|| CANNOT_GROW.into()));
         if self.recorder.warns(warning.as_deref())
             && let Some(warning) = warning
         {
@@ -185,7 +190,6 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
     /// keeper was interrupted, or the device is gone.
     fn reconnect(&mut self, mut dead: bool, interrupt: &Interrupt) -> anyhow::Result<bool> {
         let since = Instant::now();
-        let mut pause = SEARCH_INTERVAL.0;
         let mut warnings = Throttle::new(WARNING_INTERVAL);
         self.recorder.searching();
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
@@ -218,8 +222,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
                 tracing::warn!("volume {} waits for its primary: {reason}", self.front.identity().volume);
                 self.recorder.waiting(&reason, outdated);
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(SEARCH_INTERVAL.1);
+            std::thread::sleep((since.elapsed() / 4).clamp(SEARCH_INTERVAL.0, SEARCH_INTERVAL.1));
         }
         Ok(false)
     }
@@ -312,7 +315,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             let size = facts.size;
             bail!("the volume is too small: {target} has {size} bytes of it, the device needs {bytes}");
         }
-        Ok((whole > bytes).then_some((whole, block_size)))
+        Ok((whole > bytes && self.front.can_grow()).then_some((whole, block_size)))
     }
 
     /// Whether two answers in a row name a primary other than the node that the device is connected to.
@@ -374,19 +377,16 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
     /// needs a new connection before it can grow.
     fn has_grown(&mut self) -> bool {
         let Some(size) = self.at.as_ref().and_then(|at| self.locator.size(at)) else { return false };
-        self.front.size().is_some_and(|(bytes, block_size)| whole_blocks(size, block_size) > bytes)
+        let is_larger =
+            self.front.size().is_some_and(|(bytes, block_size)| whole_blocks(size, block_size) > bytes);
+        self.recorder.is_outgrown(is_larger && !self.front.can_grow());
+        is_larger && self.front.can_grow()
     }
 }
 
 /// Rounds `size` down to whole blocks.
 fn whole_blocks(size: u64, block_size: u32) -> u64 {
     size - size % u64::from(block_size.max(1))
-}
-
-/// Ends a connection for the kernel too, which has its own reference to the socket.
-fn shut_down(connection: &OwnedFd) {
-    // An error means that the connection is already dead, which is the goal.
-    let _dead = rustix::net::shutdown(connection, rustix::net::Shutdown::Both);
 }
 
 /// Whether a connection was shut down, by whichever end.

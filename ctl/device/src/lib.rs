@@ -1,5 +1,4 @@
-//! `blkrepl map`, `unmap` and `mapped`: a volume as a block device of this machine, /dev/nbdN, that outlives its
-//! primary.
+//! `blkrepl map`, `unmap` and `mapped`: a volume as a block device of this machine, which outlives its primary.
 //!
 //! ```text
 //! map, unmap, mapped   the three commands; args has their flags
@@ -10,16 +9,15 @@
 //! access               decides whether a connection has TLS, and with which certificate
 //! stall                tells a slow device from one whose connection is stuck
 //! front_end            what a keeper needs of a driver
-//! nbd/                 the only driver: the kernel's NBD client
+//! nbd/                 the default driver: the kernel's NBD client
+//! ublk/                the other driver; entry has what the kernel does not keep of such a device
 //! device               the mapped devices, as sysfs shows them
 //! record               the files in /run in which a keeper reports its state
 //! shutdown             unmounts a device while the machine shuts down
 //! thaw                 ends a freeze before a device is given up
 //! ```
 //!
-//! The device belongs to the kernel. Its requests pass through no local helper process, and the keeper may end and
-//! start again under load; the keeper is needed only when a connection has died. What is mapped is read from the kernel
-//! alone.
+//! The device belongs to the kernel, so the keeper may end and start again under load.
 
 #![forbid(unsafe_code)]
 
@@ -28,6 +26,7 @@ pub mod activation;
 mod args;
 pub mod child;
 pub mod device;
+mod entry;
 mod front_end;
 mod keeper;
 pub mod locator;
@@ -38,6 +37,7 @@ pub mod record;
 pub mod shutdown;
 mod stall;
 mod thaw;
+mod ublk;
 mod unmap;
 
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
@@ -46,4 +46,5 @@ pub use mapped::{MappedView, mapped, table, volume_of};
 pub use nbd::kernel::{check_kernel, wait_for_udev};
 pub use nbd::kernel_tls;
 pub use thaw::thaw;
+pub use ublk::keep_at_shutdown;
 pub use unmap::{Unmapped, claim, end, unmap};

@@ -4,23 +4,26 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use blkrepl_cluster::NodeKind;
+use blkrepl_cluster::{NodeKind, Via};
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_host::log::Throttle;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_host::{console, memory};
-use blkrepl_nbd::proto::NBD_FLAG_READ_ONLY;
+use blkrepl_nbd::proto::{NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_FUA};
 use blkrepl_nbd::{NbdError, OptionErrorKind, ServerAddress};
+use blkrepl_reactor::ublk::Control;
 
 use crate::access::{NbdAccess, Wishes};
 use crate::args::MapArgs;
-use crate::device::{self, DeviceIdentity, Mapped};
-use crate::front_end::KernelDevice;
+use crate::device::{self, DeviceId, DeviceIdentity, Mapped};
+use crate::front_end::{DeviceParameters, FrontEnd};
 use crate::keeper::{self, Keeper, KeeperExit};
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
-use crate::nbd::kernel::{self, DeviceParameters, KernelNbd};
+use crate::nbd::device::KernelDevice;
+use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR, Recorder};
+use crate::ublk::{self, UblkDevice};
 
 /// Default block size of a new device in bytes. It equals the block size of volumes.
 const BLOCK_SIZE: u32 = 4096;
@@ -34,35 +37,46 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 pub fn map(args: &MapArgs) -> Result<()> {
     device::check_export(&args.volume)?;
     let (seeds, access) = cluster(args)?;
-    let access = access.with(Wishes { only_reads: args.read_only, shuns_kernel_tls: args.no_kernel_tls });
     // A process that serves a block device must not wait for memory that only writes to that device would free.
     memory::hold_for_block_io();
     let dir = Path::new(RUN_DIR);
     let _lock = record::lock(dir, &args.volume)?;
     let interrupt = Interrupt::install().context("cannot handle signals")?;
-    let mut kernel = KernelNbd::open()?;
-    let mut recorder = Recorder::new(dir, &args.volume);
-    let give_up_after = args.give_up_after.map(Duration::from_secs);
-    let ending = match existing(args)? {
+    let (mut recorder, old) = (Recorder::new(dir, &args.volume), existing(args)?);
+    let via = via(args, old.as_ref())?;
+    let driver =
+        if via.is_nbd() { Driver::Nbd(KernelNbd::open()?) } else { Driver::Ublk(ublk::open()?.into()) };
+    let access = access.with(Wishes {
+        only_reads: args.read_only,
+        shuns_kernel_tls: args.no_kernel_tls || via == Via::Ublk,
+        writes_through: args.write_through || old.as_ref().is_some_and(writes_through),
+    });
+    if old.is_none() && !args.only_existing {
+        ublk::remove_unknown(&args.volume, false)?;
+    }
+    if via.is_nbd() {
+        // The unit allows io_uring for the sake of ublk.
+        let _has_no_seccomp = blkrepl_host::kernel::deny_io_uring();
+    }
+    let mut front;
+    let keeper = match old {
         Some(mapped) => {
             keeps_options(args, recorder.last())?;
             let locator = Locator::new(&args.volume, mapped.identity.session, seeds).with(access);
-            take_over(kernel, mapped, give_up_after, locator, recorder, &interrupt)?
+            front = driver.take_over(args, mapped)?;
+            Keeper::of_old(&mut *front, locator, recorder)
         }
+        None if args.only_existing => return Ok(()),
         None => {
             let Some((session, locator, found)) = attach(&args.volume, &seeds, &access, &interrupt)? else {
                 return Ok(());
             };
             recorder.only_reads(args.read_only);
-            let parameters = parameters(args, session, &found)?;
-            let index = kernel.connect(args.device, &parameters, &found.connection)?;
-            announce(&args.volume, index);
-            let mut front = KernelDevice { kernel, index, identity: parameters.identity };
-            Keeper::of_new(&mut front, locator, recorder, found)
-                .giving_up_after(give_up_after)
-                .keep(&interrupt)?
+            front = driver.create(args, parameters(args, session, &found)?, &found)?;
+            Keeper::of_new(&mut *front, locator, recorder, found)
         }
     };
+    let ending = keeper.giving_up_after(args.give_up_after.map(Duration::from_secs)).keep(&interrupt)?;
     match ending {
         KeeperExit::Unmapped => record::forget(dir, &args.volume),
         KeeperExit::Stopped => tracing::info!("volume {} stays mapped, without a keeper", args.volume),
@@ -72,10 +86,14 @@ pub fn map(args: &MapArgs) -> Result<()> {
 
 /// The device to which the volume is already mapped, if any. Fails if that device cannot be taken over.
 fn existing(args: &MapArgs) -> Result<Option<Mapped>> {
-    let Some(mapped) = device::all()?.into_iter().find(|m| m.identity.volume == args.volume) else {
-        return Ok(None);
-    };
-    if record::has_ended(Path::new(RUN_DIR), &mapped.identity) {
+    let find = || device::all().map(|all| all.into_iter().find(|m| m.identity.volume == args.volume));
+    let has_ended = |mapped: &Mapped| record::has_ended(Path::new(RUN_DIR), &mapped.identity);
+    // The kernel lets go of an unused device a moment after `unmap`.
+    for _ in (0..4).take_while(|_| find().is_ok_and(|found| found.as_ref().is_some_and(has_ended))) {
+        std::thread::sleep(SEARCH_INTERVAL);
+    }
+    let Some(mapped) = find()? else { return Ok(None) };
+    if has_ended(&mapped) {
         let user = mapped.user().unwrap_or_else(|| "something has it open".to_owned());
         bail!(
             "{} was unmapped while in use, and is still in use: {user}. End that first. If the device is still there \
@@ -91,7 +109,9 @@ fn existing(args: &MapArgs) -> Result<Option<Mapped>> {
 /// Checks that an existing device matches the requested device number and block size, where these were given.
 fn fits(args: &MapArgs, mapped: &Mapped) -> Result<()> {
     let (volume, node) = (&args.volume, mapped.node());
-    if args.device.is_some_and(|wanted| wanted != mapped.index) {
+    if args.device.is_some_and(|wanted| wanted != mapped.id)
+        || args.via.is_some_and(|via| via != mapped.id.via)
+    {
         bail!("volume {volume} is mapped as {} already; unmap it first", node.display());
     }
     if let Some(wanted) = args.block_size.filter(|wanted| *wanted != mapped.block_size) {
@@ -123,26 +143,74 @@ fn keeps_options(args: &MapArgs, earlier: &record::KeeperRecord) -> Result<()> {
     Ok(())
 }
 
-/// Takes over and keeps a device that an earlier keeper created.
-fn take_over(
-    mut kernel: KernelNbd,
-    mapped: Mapped,
-    give_up_after: Option<Duration>,
-    locator: Locator,
-    recorder: Recorder,
-    interrupt: &Interrupt,
-) -> Result<KeeperExit> {
-    let Mapped { index, identity, .. } = mapped;
-    // The earlier keeper may have exited before it tuned the device, or may have had other options.
-    kernel::tune(index);
-    kernel.give_up_after(index, &identity, give_up_after).context("cannot set how long requests wait")?;
-    announce(&identity.volume, index);
-    let mut front = KernelDevice { kernel, index, identity };
-    Keeper::of_old(&mut front, locator, recorder).giving_up_after(give_up_after).keep(interrupt)
+fn via(args: &MapArgs, old: Option<&Mapped>) -> Result<Via> {
+    match (args.via, args.device) {
+        (Some(via), Some(id)) if via != id.via => {
+            bail!("/dev/{id} is no device of {via}; leave the device or --via out")
+        }
+        (via, id) => Ok(via.or(id.or(old.map(|old| old.id)).map(|id| id.via)).unwrap_or_default()),
+    }
 }
 
-fn announce(volume: &str, index: u32) {
-    console::out(format_args!("{}{}", crate::child::announcement(volume), device::node(index).display()));
+/// True if the device was made with `--write-through`. It needs that on every connection.
+fn writes_through(mapped: &Mapped) -> bool {
+    mapped.id.number("queue/fua") == Some(0)
+}
+
+enum Driver {
+    Nbd(KernelNbd),
+    Ublk(Box<Control>),
+}
+
+impl Driver {
+    fn create(
+        self,
+        args: &MapArgs,
+        parameters: DeviceParameters,
+        found: &PrimaryConnection,
+    ) -> Result<Box<dyn FrontEnd>> {
+        let index = args.device.map(|id| id.index);
+        match self {
+            Self::Nbd(mut kernel) => {
+                let index = kernel.connect(index, &parameters, &found.connection)?;
+                announce(&args.volume, DeviceId::nbd(index));
+                Ok(Box::new(KernelDevice { kernel, index, identity: parameters.identity }))
+            }
+            Self::Ublk(control) => {
+                let mut device = UblkDevice::create(*control, index, &parameters, args.only_relay)?;
+                // After a failure, the keeper finds the connection dead, and makes another.
+                if device.replace(None, &found.connection).is_ok() {
+                    kernel::wait_for_udev();
+                }
+                announce(&args.volume, device.id);
+                Ok(Box::new(device))
+            }
+        }
+    }
+
+    /// Takes over a device that an earlier keeper created.
+    fn take_over(self, args: &MapArgs, Mapped { id, identity, .. }: Mapped) -> Result<Box<dyn FrontEnd>> {
+        let front: Box<dyn FrontEnd> = match self {
+            Self::Nbd(mut kernel) => {
+                // The earlier keeper may have exited before it tuned the device, or may have had other options.
+                kernel::tune(id.index);
+                let timeout = args.give_up_after.map(Duration::from_secs);
+                kernel
+                    .give_up_after(id.index, &identity, timeout)
+                    .context("cannot set how long requests wait")?;
+                Box::new(KernelDevice { kernel, index: id.index, identity })
+            }
+            Self::Ublk(control) => {
+                Box::new(UblkDevice::take_over(*control, id.index, identity, args.only_relay)?)
+            }
+        };
+        announce(&args.volume, id);
+        Ok(front)
+    }
+}
+
+fn announce(volume: &str, id: DeviceId) {
+    console::out(format_args!("{}/dev/{id}", crate::child::announcement(volume)));
 }
 
 /// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.
@@ -238,11 +306,12 @@ fn parameters(args: &MapArgs, session: u128, found: &PrimaryConnection) -> Resul
     let lineage = facts.lineage.with_context(|| {
         format!("{target} does not report the lineage of the volume; is it a blkrepl node?")
     })?;
+    let withheld = if args.write_through { NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA } else { 0 };
     Ok(DeviceParameters {
         identity: DeviceIdentity { volume: args.volume.clone(), lineage, session },
         size: facts.size - facts.size % u64::from(block_size),
         block_size,
-        flags: facts.flags | if args.read_only { NBD_FLAG_READ_ONLY } else { 0 },
+        flags: facts.flags & !withheld | if args.read_only { NBD_FLAG_READ_ONLY } else { 0 },
         give_up_after: args.give_up_after.map(Duration::from_secs),
     })
 }
@@ -262,7 +331,7 @@ mod tests {
     #[test]
     fn a_device_that_is_there_is_taken_only_if_it_is_as_was_asked_for() {
         let identity = DeviceIdentity { volume: "vol0".into(), lineage: 3, session: 1 };
-        let mapped = Mapped { index: 2, identity, size: 1 << 20, block_size: 512 };
+        let mapped = Mapped { id: DeviceId::nbd(2), identity, size: 1 << 20, block_size: 512 };
         let asked = |line: &str| {
             let Line { args } = Line::parse_from(format!("map vol0 {line}").split_whitespace());
             fits(&args, &mapped).map_err(|reason| reason.to_string())

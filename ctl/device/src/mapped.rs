@@ -71,6 +71,9 @@ pub fn table(all: &[MappedView]) -> String {
         let state = match (&m.record.primary, m.keeper) {
             _ if m.ended => "unmapped while in use".to_owned(),
             (_, None) => "no keeper: run blkrepl map again".to_owned(),
+            (Some(primary), _) if m.record.route == Some(record::Route::Direct) => {
+                format!("connected to {primary}, which serves it directly")
+            }
             (Some(primary), _) if m.record.relayed => {
                 format!("connected to {primary} over TLS, by the keeper")
             }
@@ -100,8 +103,8 @@ pub fn table(all: &[MappedView]) -> String {
 /// # Errors
 /// The device is not mapped to a volume.
 pub fn volume_of(name: &str) -> Result<String> {
-    let index = device::parse_node(&format!("/dev/{name}"))?;
-    let identity = device::identity(index).with_context(|| format!("cannot read the state of {name}"))?;
+    let id = device::parse_node(&format!("/dev/{name}"))?;
+    let identity = device::identity(id).with_context(|| format!("cannot read the state of {name}"))?;
     let identity = identity.with_context(|| format!("{name} shows no volume"))?;
     Ok(identity.volume)
 }

@@ -18,6 +18,22 @@ use crate::device::DeviceIdentity;
 /// Where keepers leave their records and locks.
 pub const RUN_DIR: &str = "/run/blkrepl/map";
 
+/// What to do about [`KeeperRecord::outgrown`].
+pub const CANNOT_GROW: &str = "the volume has grown, but a ublk device grows only from Linux 6.16 on. Unmap it and map it again, \
+                           or stop and start its service, guest or pod";
+
+/// How the requests of a ublk device reach the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Route {
+    /// The primary takes them from the kernel.
+    Direct,
+    /// This machine's node relays them, because it was the primary before.
+    Node,
+    /// The keeper relays them.
+    Keeper,
+}
+
 /// The connection state of a device, as its keeper records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperRecord {
@@ -46,6 +62,12 @@ pub struct KeeperRecord {
     /// The keeper does that TLS, so the device pauses without a keeper.
     #[serde(default)]
     pub relayed: bool,
+    /// The volume is larger than the device, which the kernel cannot grow.
+    #[serde(default)]
+    pub outgrown: bool,
+    /// Only for a ublk device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<Route>,
     /// The device was mapped with `--read-only`.
     #[serde(default)]
     pub read_only: bool,
@@ -100,7 +122,7 @@ impl Recorder {
     /// Sets the folder of `--tls-certificates`. It is saved with the next write of the record.
     pub(crate) fn has_certificates(&mut self, folder: Option<&Path>) {
         self.record.tls_certificates = folder.map(|folder| folder.display().to_string());
-        self.record.warning = None;
+        (self.record.warning, self.record.outgrown) = (None, false);
     }
 
     /// Sets whether the connection passed to the next call of `connected` is encrypted.
@@ -108,9 +130,21 @@ impl Recorder {
         (self.record.encrypted, self.record.relayed) = (by.is_some(), by == Some(Encryptor::Keeper));
     }
 
-    /// Sets `--read-only`. It is saved with the next write of the record.
+    /// Sets the route of the connection passed to the next call of `connected`.
+    pub(crate) fn routes(&mut self, route: Option<Route>) {
+        self.record.route = route;
+    }
+
+    /// Sets whether the device cannot follow its volume. It is saved with the warning about that.
+    pub(crate) fn is_outgrown(&mut self, outgrown: bool) {
+        self.record.outgrown = outgrown;
+    }
+
+    /// Records `--read-only` before the device is made, because the next keeper compares it.
     pub(crate) fn only_reads(&mut self, read_only: bool) {
-        self.record.read_only = read_only;
+        if std::mem::replace(&mut self.record.read_only, read_only) != read_only {
+            self.write();
+        }
     }
 
     /// Records the current warning about failovers. True if it has changed.

@@ -42,7 +42,7 @@ const PAUSE_FACTOR: u32 = 4;
 /// The file that an `unmap` process locks while it polls systemd.
 const LOCK_FILE: &str = "shutdown.lock";
 /// Prefixes of blkrepl's units that end mappings. They wait for other units, but not for each other.
-const OWN_UNITS: [&str; 2] = ["blkrepl-map@", "blkrepl-unmap@"];
+const OWN_UNITS: [&str; 3] = ["blkrepl-keep@", "blkrepl-map@", "blkrepl-unmap@"];
 
 /// What became of an attempt to unmount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,7 +194,7 @@ impl Machine for ThisMachine {
 
     fn unmount(&mut self, at: &Path) -> UnmountOutcome {
         thaw(&self.device);
-        let look = || progress(self.device.index);
+        let look = || progress(self.device.id);
         let mut seen = (look(), Instant::now());
         // The timeout restarts with each request that the device completes.
         let watch = |_| {
@@ -266,7 +266,7 @@ fn others_end(jobs: &str) -> bool {
 }
 
 /// A command's standard output; `None` if it cannot be run, or times out.
-fn ask(program: &str, args: &[&str]) -> Option<String> {
+pub(crate) fn ask(program: &str, args: &[&str]) -> Option<String> {
     let args: Vec<&OsStr> = args.iter().map(OsStr::new).collect();
     child::ask(program, &args, COMMAND_TIMEOUT).ok().map(|said| said.out)
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blkrepl_host::users::Tree;
 use blkrepl_host::{child, mounts};
 
 use crate::device::Mapped;
@@ -16,7 +17,12 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Thaws each file system on the device, whichever program has frozen it, and in whichever mount namespace.
 pub fn thaw(mapped: &Mapped) {
-    let (tree, mut seen) = (mapped.tree(), BTreeSet::new());
+    thaw_within(&mapped.tree(), THAW_TIMEOUT);
+}
+
+/// A thaw that waits for the device goes on after the `timeout`.
+pub(crate) fn thaw_within(tree: &Tree, timeout: Duration) {
+    let mut seen = BTreeSet::new();
     let own = mounts::own().into_iter().map(|mount| (std::process::id(), mount));
     for (pid, mount) in own.chain(mounts::elsewhere()) {
         if !tree.shows(&mount) || !seen.insert(mount.number) {
@@ -25,7 +31,7 @@ pub fn thaw(mapped: &Mapped) {
         let mut path = PathBuf::from(format!("/proc/{pid}/root"));
         path.extend(mount.at.iter().skip(1));
         // It fails if the file system is not frozen.
-        let said = child::ask("fsfreeze", &["--unfreeze".as_ref(), path.as_ref()], THAW_TIMEOUT);
+        let said = child::ask("fsfreeze", &["--unfreeze".as_ref(), path.as_ref()], timeout);
         if said.is_ok_and(|said| said.status.success()) {
             tracing::warn!("{} was frozen by another program, and is thawed", mount.at.display());
         }

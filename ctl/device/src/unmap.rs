@@ -3,30 +3,42 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
+use blkrepl_cluster::Via;
 use blkrepl_host::users::{self, Claim};
 use serde::Serialize;
 
 use crate::args::UnmapArgs;
-use crate::device::{self, Mapped};
+use crate::device::{self, DeviceId, Mapped};
 use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR};
 use crate::shutdown::{self, ThisMachine, UnmountError};
 use crate::thaw::thaw;
+use crate::ublk;
 
 /// Ends a mapping. During a shutdown of the machine, it first terminates the device's remaining users and unmounts it.
 ///
 /// # Errors
 /// The device is in use, and `--force` is not given.
 pub fn unmap(args: &UnmapArgs) -> Result<Unmapped> {
-    let mapped = device::find(&args.what)?;
+    let mapped = match device::find(&args.what) {
+        Ok(mapped) => mapped,
+        Err(why) => return unknown(args)?.ok_or(why),
+    };
     // Hold the claim until the device is disconnected, so that nothing starts to use it meanwhile.
     let _claim = if args.force { None } else { Some(unused(&mapped)?) };
     end(&mapped)?;
     // Only after the end, because a thaw would wait for the primary.
     thaw(&mapped);
-    let (volume, device) = (mapped.identity.volume.clone(), mapped.node());
-    let text = format!("volume {volume} is no longer mapped as {}", device.display());
-    Ok(Unmapped { volume, device, text })
+    Ok(Unmapped::new(mapped.identity.volume, mapped.id))
+}
+
+/// Removes a ublk device of which only the kernel knows, unless a keeper is making it.
+fn unknown(args: &UnmapArgs) -> Result<Option<Unmapped>> {
+    if record::keeper(Path::new(RUN_DIR), &args.what).is_some() {
+        return Ok(None);
+    }
+    Ok(ublk::remove_unknown(&args.what, args.force)?
+        .map(|index| Unmapped::new(args.what.clone(), DeviceId::ublk(index))))
 }
 
 /// Makes sure that a device is unused, and claims it.
@@ -82,13 +94,19 @@ pub fn end(mapped: &Mapped) -> Result<()> {
     let (dir, identity) = (Path::new(RUN_DIR), &mapped.identity);
     // Record the end before disconnecting, so that no keeper reconnects the device meanwhile.
     record::note_end(dir, identity)?;
-    if let Err(error) = KernelNbd::open().and_then(|mut kernel| Ok(kernel.disconnect(mapped.index)?)) {
+    if let Err(error) = disconnect(mapped) {
         record::forget_end(dir, &identity.volume);
         return Err(error.context(format!("cannot unmap {}", mapped.node().display())));
     }
-    kernel::untune(mapped.index, identity);
     record::forget(dir, &identity.volume);
     Ok(())
+}
+
+fn disconnect(Mapped { id, identity, .. }: &Mapped) -> Result<()> {
+    Ok(match id.via {
+        Via::Nbd => KernelNbd::open()?.disconnect(id.index).map(|()| kernel::untune(id.index, identity)),
+        Via::Ublk => ublk::remove(&mut ublk::open()?, id.index, &identity.volume),
+    }?)
 }
 
 /// What `unmap` did.
@@ -101,4 +119,10 @@ pub struct Unmapped {
     /// The message for the operator.
     #[serde(skip)]
     pub text: String,
+}
+
+impl Unmapped {
+    fn new(volume: String, id: DeviceId) -> Self {
+        Self { text: format!("volume {volume} is no longer mapped as /dev/{id}"), volume, device: id.node() }
+    }
 }

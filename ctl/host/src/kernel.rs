@@ -40,7 +40,7 @@ pub(crate) fn limit_heaps(count: usize) {
 /// # Errors
 /// The kernel has no seccomp.
 #[allow(clippy::cast_possible_truncation, reason = "opcodes and the call's number are small constants")]
-pub(crate) fn deny_io_uring() -> io::Result<()> {
+pub fn deny_io_uring() -> io::Result<()> {
     let step =
         |code: u32, skip_if_false, k| libc::sock_filter { code: code as u16, jt: 0, jf: skip_if_false, k };
     let mut filter = [

@@ -6,6 +6,7 @@
 //! child, tool, sandbox, unconfined
 //!                        running other programs, inside and outside the unit's sandbox
 //! mounts, loops, users   what is mounted, and what uses a device
+//! ublk                   which ublk devices are those of `blkrepl map`
 //! node_dir               the lock of a directory, and the process that holds it
 //! args, errors, progress values of flags, error texts and progress lines of commands
 //! first_process          the parent of a node in a container
@@ -37,5 +38,6 @@ pub mod signals;
 pub mod system_text;
 pub mod task;
 pub mod tool;
+pub mod ublk;
 pub mod unconfined;
 pub mod users;

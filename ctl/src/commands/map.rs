@@ -19,6 +19,7 @@ use crate::help::examples;
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("On a node of the cluster, map vol0 as /dev/nbd0", "blkrepl map vol0 /dev/nbd0"),
+    ("The same with ublk", "blkrepl map vol0 --via ublk"),
     ("Map a snapshot, read-only", "blkrepl map vol0@monday"),
     (
         "On another machine, with the directory that `blkrepl client add` wrote",

@@ -137,7 +137,8 @@ impl VolumeAccess {
     fn map(&mut self, job: &Job, timeout: Timeout, volume: &str, flags: &[&str]) -> Result<Mapped> {
         let (program, config) = (job.site.program.to_string_lossy(), job.site.config.to_string_lossy());
         let words = ["sh", "-c", KEEP, "sh", &program, "map", volume, "--config", &config];
-        self.keepers.push(job.spawn(KEEPERS, &[&words, flags].concat())?);
+        let via = if job.spec().via.is_nbd() { &[][..] } else { &["--via=ublk"] };
+        self.keepers.push(job.spawn(KEEPERS, &[&words, flags, via].concat())?);
         let is_ready = |mapped: &Mapped| mapped.size > 0 && mapped.node().exists();
         let mapped =
             job.wait(timeout, || self.are_kept().and_then(|()| Ok(find(volume)?.filter(is_ready))))?;
@@ -262,10 +263,10 @@ fn wait_gone(spec: &ServiceSpec, mut goes_on: impl FnMut() -> bool) {
 /// this node refuse to start, with the reason.
 pub(super) fn clear(spec: &ServiceSpec) {
     spec.volumes.iter().filter(|_| !spec.map).for_each(|used| relay::remove(&used.name));
-    let mut evictions = BTreeMap::<u32, Eviction>::new();
+    let mut evictions = BTreeMap::<_, Eviction>::new();
     wait_gone(spec, || {
         for mapped in devices(spec).iter().flatten() {
-            evictions.entry(mapped.index).or_default().press(mapped);
+            evictions.entry(mapped.id).or_default().press(mapped);
         }
         true
     });

@@ -458,6 +458,7 @@ impl ClusterOp {
             }
             Self::Schedule(ScheduleOp::Set(schedule)) if schedule.service.is_some() => Level::PLANS,
             Self::Schedule(_) => Level::SNAPSHOTS,
+            Self::Service(op) if op.asks_for_ublk() => Level::FLEET,
             Self::Service(op) if op.has_snapshot_hooks() => Level::SNAPSHOTS,
             Self::Service(op) if op.needs_health_level() => Level::HEALTH,
             Self::Wrote { .. }

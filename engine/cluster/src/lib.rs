@@ -45,6 +45,7 @@ mod shared;
 pub mod shared_map;
 pub mod state;
 mod store_id;
+mod via;
 
 pub use apply::{apply, apply_under, judge};
 pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, REJOIN, RequestId};
@@ -60,3 +61,4 @@ pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
     StoreId, Tenure, VolumeRecord, fill, grants, labels, life, mirrors, placement, plans, pools, security,
 };
+pub use via::Via;

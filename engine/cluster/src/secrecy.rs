@@ -35,6 +35,7 @@ impl Withhold for ServiceSpec {
             check: HealthCheck { probe, every_ms: _, timeout_ms: _, tries: _ },
             snapshot: SnapshotHooks { before, after, timeout_ms: _, mounts: _ },
             map: _,
+            via: _,
             socket_owner: _,
             addresses: _,
             interface: _,

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
 use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView};
+use blkrepl_cluster::Via;
 use blkrepl_cluster::security::Access;
 use blkrepl_host::activated::{Marks, exports};
 use blkrepl_host::config;
@@ -36,6 +37,8 @@ pub struct Purpose {
     pub domain: Option<String>,
     /// The guest migrates here: from this node, or from whichever has the volume.
     pub incoming: Option<Option<String>>,
+    /// The driver; `None`: that of the present device, or else nbd.
+    pub via: Option<Via>,
     /// The end of the wait for the node, the quorum, a primary and a silent holder.
     pub deadline: Instant,
 }
@@ -146,11 +149,26 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
     );
     let (me, volume) = served(admin, export, purpose.deadline)?;
     let (id, only_reads) = (identity(admin, export, &volume)?, *only_reads || is_snapshot);
+    let mut via = purpose.via;
     match slot.record() {
         Some(old) if slot.is_stale(&old, &id, &volume, &me) => slot.fence()?,
-        Some(old) if old.only_reads != only_reads || !only_reads && purpose.domain.is_some() => {
+        Some(old)
+            if old.only_reads != only_reads
+                || !only_reads && purpose.via.is_some_and(|via| via != old.via)
+                || !only_reads && purpose.domain.is_some() =>
+        {
             slot.remove(purpose.domain.as_deref())
                 .map_err(|why| in_use(format!("{export} is in use here: {why:#}")))?;
+        }
+        Some(old)
+            if old.via == Via::Ublk
+                && !is_snapshot
+                && slot.check_device(volume.size).is_err()
+                && slot.user().is_none() =>
+        {
+            // An older kernel cannot grow the device.
+            via.get_or_insert(old.via);
+            slot.remove(purpose.domain.as_deref())?;
         }
         _ => {}
     }
@@ -162,6 +180,7 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         admin: std::path::absolute(&admin.socket)?,
         config,
         domains: [].into(),
+        via: via.unwrap_or_default(),
     });
     let result = (|| {
         // A running guest changes nothing, not even in the middle of a migration.

@@ -36,6 +36,8 @@ pub(super) struct Record {
     /// That of the volume or snapshot.
     pub id: String,
     pub only_reads: bool,
+    #[serde(default)]
+    pub via: blkrepl_cluster::Via,
     /// The node's socket and config.
     pub admin: PathBuf,
     pub config: PathBuf,
@@ -164,6 +166,9 @@ impl Slot {
         match said.strip_prefix("blkrepl: ").filter(|_| sectors.is_none()) {
             _ if sectors >= Some(bytes.div_ceil(512)) => Ok(()),
             Some(why) => Err(format!("cannot map {}: {why}", self.export).into()),
+            None if self.connection().is_some_and(|it| it.outgrown) => {
+                Err(format!("{}: {}", self.export, record::CANNOT_GROW).into())
+            }
             None => {
                 Err(RefusalKind::Unreachable
                     .with(format!("the device of {} is not ready. {said}", self.export)))

@@ -59,6 +59,7 @@ fn run_keeper(slot: &Slot, record: &Record, is_wanted: &dyn Fn() -> bool) -> io:
     let mut options =
         vec!["--block-size=512".to_owned(), "--config".into(), record.config.display().to_string()];
     options.extend((record.only_reads && !slot.export.contains('@')).then(|| "--read-only".into()));
+    options.extend((!record.via.is_nbd()).then(|| format!("--via={}", record.via)));
     let (mut keeper, output) = child::start(&tool::own_name(), &slot.export, &options)?;
     scope(|scope| {
         scope.spawn(|| {

@@ -28,7 +28,8 @@ use anyhow::{Context, Result, anyhow, bail};
 use blkrepl_host::child::{self, NO_TIMEOUT};
 
 use super::netlink::{Attributes, NetlinkFamily, number};
-use crate::device::{self, DeviceIdentity};
+use crate::device::{self, DeviceId, DeviceIdentity};
+use crate::front_end::DeviceParameters;
 
 /// The block layer's timeout for an unanswered request. Its timer may fire a second later, so a shorter timeout does
 /// not shorten a move (docs/internals/decisions/map.md).
@@ -63,20 +64,6 @@ const DEAD_CONN_TIMEOUT: u16 = 8;
 const BACKEND_IDENTIFIER: u16 = 10;
 const SOCK_ITEM: u16 = 1;
 const SOCK_FD: u16 = 1;
-
-/// The parameters of a new device.
-#[derive(Clone, Debug)]
-pub(crate) struct DeviceParameters {
-    pub identity: DeviceIdentity,
-    /// The device's size in bytes.
-    pub size: u64,
-    /// Logical and physical block size, bytes.
-    pub block_size: u32,
-    /// Transmission flags of the export.
-    pub flags: u16,
-    /// How long requests wait for a connection before they fail; `None`: for ever.
-    pub give_up_after: Option<Duration>,
-}
 
 /// The kernel's NBD client.
 #[derive(Debug)]
@@ -140,7 +127,7 @@ impl KernelNbd {
         let answer = self.requests.ask(CONNECT, &attributes).map_err(|error| refused(index, &error))?;
         let index = answer.and_then(|answer| number(&answer, INDEX));
         let index = index.context("the kernel made an NBD device but did not report its number")?;
-        if device::identity(index).ok().flatten().as_ref() != Some(&parameters.identity) {
+        if device::identity(DeviceId::nbd(index)).ok().flatten().as_ref() != Some(&parameters.identity) {
             let _given_back = self.disconnect(index);
             bail!("this kernel's NBD devices have no backend identifier; Linux 5.14 or later is needed");
         }
@@ -249,7 +236,7 @@ fn refused(index: Option<u32>, error: &io::Error) -> anyhow::Error {
 }
 
 /// Runs `modprobe`. A failure is only logged: the caller's next step shows that the module is missing.
-pub(super) fn load_module(name: &str) {
+pub(crate) fn load_module(name: &str) {
     match child::ask("modprobe", &[name.as_ref()], NO_TIMEOUT) {
         Ok(done) if done.status.success() => {}
         Ok(done) => tracing::debug!("modprobe {name}: {}", done.err.trim()),
@@ -270,14 +257,15 @@ pub(crate) fn tune(index: u32) {
     };
     match std::thread::Builder::new().spawn(write) {
         Ok(_) => _ = ended.recv_timeout(TUNE_TIMEOUT),
-        Err(error) => tracing::warn!("cannot tune {}: {error}", device::node(index).display()),
+        Err(error) => tracing::warn!("cannot tune {}: {error}", DeviceId::nbd(index).node().display()),
     }
 }
 
 fn write_settings(index: u32) {
     let last = ("queue/io_timeout", REQUEST_TIMEOUT.as_millis().to_string());
     let is_set = |(name, value): &(&str, String)| {
-        std::fs::read_to_string(device::sysfs(index).join(name)).is_ok_and(|text| text.trim() == value)
+        std::fs::read_to_string(DeviceId::nbd(index).sysfs().join(name))
+            .is_ok_and(|text| text.trim() == value)
     };
     if is_set(&last) {
         return;
@@ -290,7 +278,7 @@ fn write_settings(index: u32) {
         ("uevent", "change".to_owned()),
         last,
     ] {
-        let path = device::sysfs(index).join(name);
+        let path = DeviceId::nbd(index).sysfs().join(name);
         if let Err(error) = std::fs::write(&path, &value) {
             tracing::warn!("cannot write {value} to {}: {error}", path.display());
         }
@@ -299,11 +287,11 @@ fn write_settings(index: u32) {
 
 /// Undoes [`tune`] after a device is disconnected: /dev/nbdN remains, and another program may use it next.
 pub(crate) fn untune(index: u32, ended: &DeviceIdentity) {
-    if device::identity(index).ok().flatten().is_some_and(|now| now != *ended) {
+    if device::identity(DeviceId::nbd(index)).ok().flatten().is_some_and(|now| now != *ended) {
         return;
     }
     for (name, value) in KERNEL_DEFAULTS {
-        let path = device::sysfs(index).join(name);
+        let path = DeviceId::nbd(index).sysfs().join(name);
         if let Err(error) = std::fs::write(&path, value) {
             tracing::debug!("cannot write {value} to {}: {error}", path.display());
         }

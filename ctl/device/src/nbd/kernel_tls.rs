@@ -84,8 +84,13 @@ pub fn harms_xfs() -> bool {
 
 /// Like [`harms_xfs`], for a release string as `uname -r` prints it.
 pub fn release_harms_xfs(release: &str) -> bool {
+    is_at_least(release, XFS_HARMED_FROM)
+}
+
+/// Compares a release of Linux with a version such as (6, 12).
+pub(crate) fn is_at_least(release: &str, least: (u32, u32)) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= XFS_HARMED_FROM)
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= least)
 }
 
 #[cfg(test)]

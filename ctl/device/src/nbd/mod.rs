@@ -7,6 +7,7 @@
 //! refuser      a server that fails all requests, once they have waited long enough for a primary
 //! ```
 
+pub(crate) mod device;
 pub(crate) mod kernel;
 pub mod kernel_tls;
 mod netlink;

@@ -22,8 +22,9 @@ pub(super) fn mapped_devices() -> Vec<String> {
     let is_ours = |file: &Path| fs::read_to_string(file).is_ok_and(|text| text.starts_with("blkrepl:"));
     let mut all = names(top);
     all.retain(|name| {
-        name.starts_with("nbd")
-            && ["backend", "../backend"].iter().any(|file| is_ours(&top.join(name).join(file)))
+        blkrepl_host::ublk::is_ours(name)
+            || name.starts_with("nbd")
+                && ["backend", "../backend"].iter().any(|file| is_ours(&top.join(name).join(file)))
     });
     let mut at = 0;
     while let Some(name) = all.get(at) {

@@ -103,6 +103,9 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         if spec.needs_health_level() {
             check_level(state, Level::HEALTH, "run OCF agents, or a service on every node")?;
         }
+        if !spec.via.is_nbd() {
+            check_level(state, Level::FLEET, "map the volumes of a service via ublk")?;
+        }
         if !spec.snapshot.is_unused() {
             check_level(state, Level::SNAPSHOTS, "run commands around a snapshot")?;
         }

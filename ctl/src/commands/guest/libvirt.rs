@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result};
+use blkrepl_cluster::Via;
 use blkrepl_device::activation::{self, Disk, LINK_DIR, Purpose, is_mapped_otherwise, last_use};
 use blkrepl_host::activated::RUN_DIR;
 use blkrepl_host::random::random_id;
@@ -18,6 +19,8 @@ use crate::run::{Invocation, write_out};
 
 const XML_BYTES_MAX: u64 = 32 << 20;
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// libvirt keeps only one entry of the metadata for each namespace.
+const VIA: (&str, &str) = ("urn:blkrepl:via", "via");
 const TICKET: (&str, &str) = ("urn:blkrepl", "ticket");
 /// Where libvirt keeps the definitions that `virsh start` uses.
 const DEFINITIONS: &str = "/etc/libvirt/qemu";
@@ -41,7 +44,7 @@ pub(super) fn run(invocation: &Invocation, domain: &str, operation: &str) -> Res
             activation::activate(
                 invocation,
                 &disks,
-                &Purpose { domain: Some(domain.into()), incoming, deadline },
+                &Purpose { domain: Some(domain.into()), incoming, via: via(&xml)?, deadline },
             )
             .map(drop)
         }
@@ -86,6 +89,11 @@ fn disks(xml: &Document<'_>) -> Vec<Disk> {
         .filter(|it| it.has_tag_name("source"))
         .filter_map(disk)
         .collect()
+}
+
+fn via(xml: &Document<'_>) -> Result<Option<Via>> {
+    let named = xml.descendants().find(|it| it.has_tag_name(VIA));
+    named.map(|it| it.text().unwrap_or_default().parse().context("the domain's metadata")).transpose()
 }
 
 fn ticket_file(domain: &str) -> PathBuf {

@@ -23,6 +23,8 @@ const ROOM_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(crate) enum GuestCommand {
     /// Keep the device of an activated volume connected.
     Keep { volume: String },
+    /// At a shut-down, keep a ublk device connected until it is unmapped.
+    StandIn { device: String },
     /// At a shut-down, stop the domains that use a volume.
     Stop { volume: String },
     /// Give a volume up if its device is idle.
@@ -46,6 +48,7 @@ impl GuestCommand {
         log::set_up("warn");
         match self {
             Self::Keep { volume } => activation::keep(volume),
+            Self::StandIn { device } => blkrepl_device::keep_at_shutdown(device),
             Self::Stop { volume } => activation::stop_guests(volume),
             Self::Vacate { volume } => activation::vacate_here(invocation, volume),
             Self::Tidy { volume } => activation::tidy(invocation, volume),

@@ -50,6 +50,9 @@ pub(crate) fn send(
         if spec.every_node {
             invocation.check_level(Level::HEALTH, "run a service on every node")?;
         }
+        if !spec.via.is_nbd() {
+            invocation.check_level(Level::FLEET, "map the volumes of a service via ublk")?;
+        }
         if !spec.snapshot.is_unused() {
             invocation.check_level(Level::SNAPSHOTS, "run commands around a snapshot")?;
         }

@@ -24,6 +24,7 @@ pub(crate) struct RawService {
     options: Option<String>,
     volumes: Option<OneOrMany<VolumeEntry>>,
     map: Option<bool>,
+    via: Option<blkrepl_cluster::Via>,
     socket_owner: Option<String>,
     #[serde(alias = "addresses")]
     address: Option<OneOrMany<ServiceAddress>>,
@@ -167,6 +168,7 @@ pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
     let spec = ServiceSpec {
         volumes: first.into_iter().chain(others).collect(),
         map: raw.map.unwrap_or(default.map),
+        via: raw.via.unwrap_or_default(),
         socket_owner: raw.socket_owner,
         addresses: list(raw.address),
         interface: raw.interface,

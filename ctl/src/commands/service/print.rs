@@ -17,6 +17,7 @@ pub(super) fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
     let ServiceSpec {
         volumes,
         map,
+        via,
         socket_owner,
         addresses,
         interface,
@@ -40,6 +41,7 @@ pub(super) fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
     };
     keys.extend([
         ("map", Some((*map).into())),
+        ("via", text(&(!via.is_nbd()).then(|| via.to_string()))),
         ("socket_owner", text(socket_owner)),
         ("address", list(addresses)),
         ("interface", text(interface)),
@@ -106,6 +108,7 @@ mod tests {
              check = { tcp = 'localhost:80', every = 1.5, timeout = '1s', tries = 9 }\n\
              start_timeout = '24h'\nstop_timeout = '1m 1ms'\nrestarts = 0\nnodes = 'a'\nafter = 'b'\nwith = 'c'",
             "volumes = ['a', { name = 'b', mount = '/b' }]\ncheck.exec = 'true'",
+            "volume = 'db'\nvia = 'ublk'\nmount = '/srv'",
             "volume = 'vm'\nmap = false\nsocket_owner = 'qemu'\ndomain = 'vm'\nmigrate = 'qemu+ssh://{node}/system'",
             "every_node = true\nstart = ['ocf:heartbeat:Dummy', '''ocf:a:b c d=\"it's so\" e=''']",
             "volume = 'a'\nsnapshot = { before = 'exec:a', after = 'b', timeout = 5, mounts = '/srv' }",

@@ -46,6 +46,9 @@ pub(crate) struct VolumeActivateArgs {
     /// Only read, as many hosts may do with a template.
     #[arg(long)]
     read_only: bool,
+    /// The driver: nbd or ublk [default: that of the present device, or else nbd].
+    #[arg(long, value_name = "DRIVER")]
+    via: Option<blkrepl_cluster::Via>,
     /// Declare that the volumes match a domain's saved memory, so that libvirt may restore it here.
     #[arg(long, conflicts_with_all = ["from", "read_only"])]
     for_restore: bool,
@@ -54,8 +57,12 @@ pub(crate) struct VolumeActivateArgs {
 impl VolumeActivateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         let disks = Vec::from_iter(self.which.volumes.iter().map(|name| (name.clone(), self.read_only)));
-        let purpose =
-            Purpose { domain: None, incoming: self.from.clone().map(Some), deadline: self.which.deadline() };
+        let purpose = Purpose {
+            domain: None,
+            via: self.via,
+            incoming: self.from.clone().map(Some),
+            deadline: self.which.deadline(),
+        };
         let links = activation::activate(invocation, &disks, &purpose)?;
         last_use::note(
             invocation,

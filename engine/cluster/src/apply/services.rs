@@ -19,7 +19,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
     if state.level < Level::SERVICES || state.level < Level::HEALTH && op.needs_health_level() {
         return Err(Refused::NeedsLevel);
     }
-    if state.level < Level::SNAPSHOTS && op.has_snapshot_hooks() {
+    if state.level < Level::SNAPSHOTS && op.has_snapshot_hooks()
+        || state.level < Level::FLEET && op.asks_for_ublk()
+    {
         return Err(Refused::NeedsLevel);
     }
     match op {

@@ -58,6 +58,12 @@ impl ServiceOp {
         matches!(self, Self::Create { spec, .. } | Self::Update { spec, .. } if !spec.snapshot.is_unused())
     }
 
+    /// True if the command asks for ublk, which needs [`Level::FLEET`](crate::level::Level::FLEET).
+    #[must_use]
+    pub fn asks_for_ublk(&self) -> bool {
+        matches!(self, Self::Create { spec, .. } | Self::Update { spec, .. } if !spec.via.is_nbd())
+    }
+
     /// True if only a cluster at [`Level::HEALTH`](crate::level::Level::HEALTH) can read and apply the command.
     #[must_use]
     pub fn needs_health_level(&self) -> bool {

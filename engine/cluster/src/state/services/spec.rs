@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::hooks::SnapshotHooks;
 use super::ocf::OcfAgent;
-use crate::codec;
 use crate::refused::Refused;
 use crate::state::TIMEOUT_MAX;
+use crate::{Via, codec};
 
 /// Longest description, in bytes of JSON.
 pub(crate) const SPEC_BYTES_MAX: usize = 4096;
@@ -32,6 +32,9 @@ pub struct ServiceSpec {
     pub volumes: Vec<VolumeUse>,
     /// True: the volumes are mapped as block devices. False: they are offered as NBD sockets.
     pub map: bool,
+    /// The driver of those block devices.
+    #[serde(skip_serializing_if = "Via::is_nbd")]
+    pub via: Via,
     /// The user who may open the volumes' NBD sockets, if `map` is false.
     pub socket_owner: Option<String>,
     /// IP addresses that move with the service.
@@ -73,6 +76,7 @@ impl Default for ServiceSpec {
         Self {
             volumes: Vec::new(),
             map: true,
+            via: Via::Nbd,
             socket_owner: None,
             addresses: Vec::new(),
             interface: None,
@@ -289,6 +293,7 @@ impl ServiceSpec {
                 "name a `volume`, `address`, `domain` or `start`",
             ),
             (mounts && !self.map, "`mount` needs a device; leave `map = false` out"),
+            (!self.via.is_nbd() && !self.map, "`via` needs a device; leave `map = false` out"),
             (self.socket_owner.is_some() && self.map, "`socket_owner` needs `map = false`"),
             (self.interface.is_some() && self.addresses.is_empty(), "`interface` needs an `address`"),
             (self.migrate.is_some() && self.domain.is_none(), "`migrate` needs a `domain`"),

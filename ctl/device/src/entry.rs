@@ -1,0 +1,87 @@
+//! The directory in /run of one ublk device. It has what the kernel keeps for an nbd device, but not for this one.
+//!
+//! A removed ublk device leaves sysfs at once, even while it is mounted. Its entry then stands in for sysfs, so that
+//! its users are still found. A later release reads these files.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use blkrepl_host::ublk::{self, DIR};
+use blkrepl_reactor::ublk::Control;
+use blkrepl_storage::durable;
+
+/// The number that the kernel keeps for the device of a volume.
+pub(crate) fn mark_of(volume: &str) -> u64 {
+    let hash = blake3::derive_key("blkrepl ublk device", volume.as_bytes());
+    u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
+}
+
+pub(crate) struct Entry {
+    index: u32,
+    pub dir: PathBuf,
+}
+
+impl Entry {
+    pub(crate) fn of(index: u32) -> Self {
+        Self { index, dir: Path::new(DIR).join(format!("ublkb{index}")) }
+    }
+
+    pub(crate) fn read(&self, file: &str) -> io::Result<String> {
+        fs::read_to_string(self.dir.join(file))
+    }
+
+    pub(crate) fn write(&self, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
+        durable::replace(&self.dir.join(file), content.as_ref())
+    }
+
+    /// Replaces the entry of an earlier device.
+    pub(crate) fn create(&self, identity: &str, mark: u64) -> io::Result<()> {
+        let _may_be_the_first = fs::remove_dir_all(&self.dir);
+        fs::create_dir_all(self.dir.join("queue"))?;
+        self.write("backend", identity)?;
+        self.write("mark", mark.to_string())?;
+        self.write("stamp", ublk::stamp(self.index)?)
+    }
+
+    /// Fails as not found unless the entry's device still exists.
+    pub(crate) fn identity(&self) -> io::Result<String> {
+        let (stamp, mark) = (self.read("stamp")?, self.read("mark")?);
+        let is_still_open = || {
+            Control::open().and_then(|mut it| it.info(self.index)).is_ok_and(|it| it.mark.to_string() == mark)
+        };
+        match ublk::stamp(self.index) {
+            Ok(now) if now == stamp => self.read("backend"),
+            Err(_) if is_still_open() => self.read("backend"),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+
+    /// Copies from sysfs what is needed after the removal.
+    pub(crate) fn keep_remains(&self) {
+        for file in ["dev", "size", "queue/logical_block_size"] {
+            let _is_gone_already =
+                fs::read(format!("/sys/block/ublkb{}/{file}", self.index)).map(|it| self.write(file, it));
+        }
+    }
+
+    /// Where the holder of the queue takes orders.
+    pub(crate) fn socket(&self) -> PathBuf {
+        self.dir.join("holder")
+    }
+
+    /// Saves the directory and the arguments of this keeper.
+    pub(crate) fn save_command(&self) -> io::Result<()> {
+        let dir = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        let words = [dir.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
+        self.write("command", Vec::from_iter(words.map(OsString::into_vec)).join(&0))
+    }
+
+    pub(crate) fn command(&self) -> io::Result<(OsString, Vec<OsString>)> {
+        let bytes = fs::read(self.dir.join("command"))?;
+        let mut words =
+            bytes.split(|byte| *byte == 0).map(|word| std::ffi::OsStr::from_bytes(word).to_owned());
+        Ok((words.next().unwrap_or_default(), words.collect()))
+    }
+}

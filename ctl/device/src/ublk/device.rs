@@ -1,0 +1,238 @@
+//! The keeper's part of a ublk device. The keeper may be killed between any two steps.
+//!
+//! No thread of the keeper may wait for a request of its own device. It could not be killed, and the queue would stay
+//! with a process that no longer serves it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixListener;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+use blkrepl_host::{child, tool};
+use blkrepl_nbd::device::RELAY;
+use blkrepl_nbd::proto::{NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_TRIM};
+use blkrepl_reactor::ublk::{Control, DeviceShape, DeviceState, HolderThread, Order};
+use rustix::event::{PollFd, PollFlags, poll};
+
+use super::holder::Holder;
+use crate::device::{DeviceId, DeviceIdentity};
+use crate::entry::{Entry, mark_of};
+use crate::front_end::{self, DeviceParameters, FrontEnd, RequestCounters, shut_down};
+use crate::record::Route;
+
+/// How long the kernel may take to clean up after a holder, and how often it is asked.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
+const TUNE_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a holder dies with all tags, Linux 6.12 notices that only after `io_timeout`. The replicas' disks have schedulers
+/// of their own. The kernel does not read the partition table of this device.
+const TUNE: &str = r#"cd "/sys/block/$0/queue" && echo 500 >io_timeout && echo none >scheduler && partx --add "/dev/$0"
+    : >"$1/tuned""#;
+
+/// A connection that is the queue's route.
+struct Served {
+    connection: OwnedFd,
+    holder: Holder,
+    route: Route,
+}
+
+pub(crate) struct UblkDevice {
+    control: Control,
+    pub id: DeviceId,
+    entry: Entry,
+    identity: DeviceIdentity,
+    can_grow: bool,
+    /// No node is offered the queue.
+    only_relays: bool,
+    thread: Option<HolderThread>,
+    served: Option<Served>,
+}
+
+impl UblkDevice {
+    /// Makes a device, whose requests wait for [`FrontEnd::replace`].
+    pub(crate) fn create(
+        mut control: Control,
+        index: Option<u32>,
+        parameters: &DeviceParameters,
+        only_relays: bool,
+    ) -> Result<Self> {
+        let DeviceParameters { ref identity, size, block_size, flags, .. } = *parameters;
+        let info =
+            control.add(index, mark_of(&identity.volume)).map_err(|error| match (index, error.kind()) {
+                (Some(index), io::ErrorKind::AlreadyExists) => {
+                    anyhow!(
+                        "/dev/ublkb{index} is in use; name another device, or leave it out to get a free one"
+                    )
+                }
+                (_, io::ErrorKind::PermissionDenied) => {
+                    anyhow!(
+                        "the kernel makes no further device; as root, raise ublks_max of the module ublk_drv"
+                    )
+                }
+                _ => anyhow!("the kernel cannot create a ublk device: {error}; see `dmesg`"),
+            })?;
+        let [is_read_only, has_write_cache, trims] =
+            [NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_TRIM].map(|flag| flags & flag != 0);
+        let start = || {
+            Entry::of(info.index).create(&identity.to_string(), info.mark)?;
+            let mut device = Self::take_over(control, info.index, identity.clone(), only_relays)?;
+            let (holder, (file, listener)) = (device.start_thread()?, device.open_queue()?);
+            holder.order(Order::Adopt, &[file.as_fd(), listener.as_fd()])??;
+            device
+                .control
+                .start(info.index, DeviceShape { size, block_size, is_read_only, has_write_cache, trims })?;
+            io::Result::Ok(device)
+        };
+        let started = start().inspect_err(|_| drop(super::remove_unknown(&identity.volume, true)));
+        started.with_context(|| format!("cannot start /dev/ublkb{}", info.index))
+    }
+
+    pub(crate) fn take_over(
+        mut control: Control,
+        index: u32,
+        identity: DeviceIdentity,
+        only_relays: bool,
+    ) -> io::Result<Self> {
+        let (id, entry, can_grow) = (DeviceId::ublk(index), Entry::of(index), control.info(index)?.can_grow);
+        entry.save_command()?;
+        Ok(Self { control, id, entry, identity, can_grow, only_relays, thread: None, served: None })
+    }
+
+    fn start_thread(&mut self) -> io::Result<Holder> {
+        let (thread, orders) = HolderThread::start(self.id.index, RELAY)?;
+        self.thread = Some(thread);
+        Ok(Holder(orders))
+    }
+
+    /// What a new holder needs.
+    fn open_queue(&self) -> io::Result<(File, UnixListener)> {
+        let file = File::options().read(true).write(true).open(format!("/dev/ublkc{}", self.id.index))?;
+        // While the file is open, the index cannot pass to another device.
+        self.is_there()?.then_some(()).ok_or(io::ErrorKind::NotFound)?;
+        let _may_be_the_first = fs::remove_file(self.entry.socket());
+        Ok((file, UnixListener::bind(self.entry.socket())?))
+    }
+
+    /// Gives the queue to `holder`, after the end of the last one.
+    fn recover(&mut self, holder: &Holder) -> io::Result<()> {
+        let (index, begun) = (self.id.index, Instant::now());
+        let (file, listener) = loop {
+            match self.control.start_recovery(index).and_then(|()| self.open_queue()) {
+                Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
+                Err(_) if begun.elapsed() < RELEASE_TIMEOUT && self.is_there()? => {
+                    std::thread::sleep(RELEASE_INTERVAL.max(begun.elapsed() / 10))
+                }
+                Err(_) => {
+                    return Err(io::Error::other(
+                        "the process that served the device before has not ended yet",
+                    ));
+                }
+                Ok(opened) => break opened,
+            }
+        };
+        self.control.end_recovery(index, std::process::id(), || {
+            holder
+                .order(Order::Adopt, &[file.as_fd(), listener.as_fd()])?
+                .inspect_err(|_| self.only_relays = true)
+        })
+    }
+
+    fn connect(&mut self, connection: &OwnedFd) -> io::Result<(Holder, Route)> {
+        let (index, fds) = (self.id.index, [connection.as_fd()]);
+        let primary = if self.only_relays { None } else { Holder::behind(connection, index)? };
+        if let Some(primary) = primary {
+            self.thread = None;
+            if Holder::of(index).is_none() {
+                self.recover(&primary)?;
+            }
+            // It refuses if another reactor has the queue.
+            if primary.order(Order::Serve, &fds)?.is_ok() {
+                return Ok((primary, Route::Direct));
+            }
+        }
+        let holder = match Holder::of(index) {
+            Some(holder) => holder,
+            None => self.start_thread().and_then(|holder| self.recover(&holder).map(|()| holder))?,
+        };
+        holder.order(Order::Relay, &fds)??;
+        Ok((holder, if self.thread.is_some() { Route::Keeper } else { Route::Node }))
+    }
+
+    /// Does what an earlier keeper may not have lived to do.
+    fn finish(&mut self, holder: &Holder) -> io::Result<()> {
+        if self.control.info(self.id.index)?.state == DeviceState::Quiesced {
+            match self.control.end_recovery(self.id.index, std::process::id(), || Ok(())) {
+                // A newer kernel takes this command only from the keeper that has begun the recovery.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    return Err(holder.kill("has got it from a dying keeper"));
+                }
+                result => result?,
+            }
+        }
+        if self.entry.read("tuned").is_err() {
+            let mut tune = tool::apart("sh");
+            tune.args(["-c", TUNE, &self.id.to_string()])
+                .arg(&self.entry.dir)
+                .stdout(std::process::Stdio::null())
+                .stderr(std::process::Stdio::null());
+            let _goes_on_alone = child::run(&mut tune, child::OnGivingUp::Leave, |age| {
+                child::check_timeout("sh", age, TUNE_TIMEOUT)
+            });
+        }
+        Ok(())
+    }
+}
+
+impl FrontEnd for UblkDevice {
+    fn identity(&self) -> &DeviceIdentity {
+        &self.identity
+    }
+
+    fn is_there(&self) -> io::Result<bool> {
+        front_end::is_there(self.id, &self.identity)
+    }
+
+    fn progress(&self) -> Option<RequestCounters> {
+        front_end::progress(self.id)
+    }
+
+    fn size(&self) -> Option<(u64, u32)> {
+        front_end::size(self.id)
+    }
+
+    fn can_grow(&self) -> bool {
+        self.can_grow
+    }
+
+    fn route(&self) -> Option<Route> {
+        self.served.as_ref().map(|served| served.route)
+    }
+
+    fn replace(&mut self, resize: Option<(u64, u32)>, connection: &OwnedFd) -> io::Result<()> {
+        let inode = |socket| rustix::fs::fstat(socket).map(|it| it.st_ino);
+        if self.served.as_ref().is_some_and(|served| inode(&served.connection) == inode(connection)) {
+            return self.wait_dead(Duration::ZERO).map(drop);
+        }
+        self.served.take().inspect(|old| shut_down(&old.connection));
+        let mut steps = || {
+            let (holder, route) = self.connect(connection)?;
+            self.finish(&holder)?;
+            self.served = Some(Served { connection: connection.try_clone()?, holder, route });
+            resize.map_or(Ok(()), |(size, _)| self.control.resize(self.id.index, size))
+        };
+        // A late holder must not use the connection.
+        steps().inspect_err(|_| shut_down(connection))
+    }
+
+    fn wait_dead(&mut self, timeout: Duration) -> io::Result<bool> {
+        let Some(Served { connection, holder, .. }) = &self.served else { return Ok(true) };
+        let mut ends = [PollFd::new(connection, PollFlags::RDHUP), PollFd::new(&holder.0, PollFlags::RDHUP)];
+        let is_dead = poll(&mut ends, timeout.try_into().ok().as_ref()).is_ok_and(|ended| ended > 0);
+        if is_dead {
+            shut_down(connection);
+        }
+        Ok(is_dead)
+    }
+}

@@ -1,0 +1,66 @@
+//! Removes ublk devices.
+
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Result, ensure};
+use blkrepl_host::ublk::CLASS_DIR;
+use blkrepl_host::users::Tree;
+use blkrepl_reactor::ublk::{Control, DeviceState, Order};
+
+use super::holder::{Holder, SILENCE_TIMEOUT};
+use crate::device::DeviceId;
+use crate::entry::{Entry, mark_of};
+use crate::front_end::progress;
+use crate::thaw::thaw_within;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Removes the device of a volume. Its waiting requests fail.
+pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Result<()> {
+    let mut steps = || {
+        if control.info(index)?.mark != mark_of(volume) {
+            return Ok(());
+        }
+        Entry::of(index).keep_remains();
+        // The kernel waits for the requests that a holder has. A keeper may name another holder meanwhile.
+        let silent_holder = || {
+            let answer = |holder: &Holder| Order::Fail.give(&holder.0, &[], ANSWER_TIMEOUT);
+            Holder::of(index)
+                .filter(|it| answer(it).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+        };
+        let has_requests = || progress(DeviceId::ublk(index)).is_some_and(|it| it.in_flight > 0);
+        let is_stuck = silent_holder().is_some() && has_requests();
+        // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
+        thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
+        if is_stuck || control.stop(index, STOP_TIMEOUT).is_err() {
+            silent_holder().map(|holder| holder.kill("hangs"));
+            control.stop(index, SILENCE_TIMEOUT * 3)?;
+        }
+        control.remove(index)
+    };
+    steps().or_else(|error| if error.raw_os_error() == Some(libc::ENODEV) { Ok(()) } else { Err(error) })
+}
+
+/// Removes what the kernel has of a volume that does not count as mapped, and returns its index.
+///
+/// # Errors
+/// The device has a disk, and `force` is not given. Its entry is in the /run of a container, or was deleted.
+pub(crate) fn remove_unknown(volume: &str, force: bool) -> Result<Option<u32>> {
+    let entries = fs::read_dir(CLASS_DIR).into_iter().flatten();
+    let indexes =
+        entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.strip_prefix("ublkc")?.parse().ok());
+    let Ok(mut control) = Control::open() else { return Ok(None) };
+    let found =
+        indexes.filter_map(|index| control.info(index).ok()).find(|info| info.mark == mark_of(volume));
+    let Some(info) = found else { return Ok(None) };
+    ensure!(
+        force || info.state == DeviceState::Dead,
+        "/dev/ublkb{} shows volume {volume}, but was mapped with another /run/blkrepl, as in a container. Unmap it \
+         there, or unmount it and type `blkrepl unmap {volume} --force`",
+        info.index
+    );
+    remove(&mut control, info.index, volume)?;
+    Ok(Some(info.index))
+}
