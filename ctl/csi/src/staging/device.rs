@@ -35,6 +35,9 @@ pub(super) struct Mapping {
     pub staged_at: Option<PathBuf>,
     /// The device is gone, or fails all requests.
     pub has_ended: bool,
+    /// Why the file system is smaller than its device.
+    #[serde(default)]
+    pub ungrown: Option<String>,
 }
 
 pub(super) struct Device {

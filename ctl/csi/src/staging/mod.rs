@@ -15,10 +15,12 @@ use std::time::Duration;
 use blkrepl_api::changes::VolumeBrief;
 use blkrepl_api::request::VolumeFormatted;
 use blkrepl_device::kernel_tls;
+use blkrepl_device::record::CANNOT_GROW;
 
 use self::device::{Device, Mapping};
 use self::file_system::{bind, grow, is_read_only, mount, mounted, unbind, unmount};
 use crate::fault::{Code, Fault, Result, found, require};
+use crate::storage::volumes::VIA_LABEL;
 use crate::storage::wish::{Content, Sharing, Usage};
 use crate::storage::{Grant, Storage, writers};
 use crate::threads::{lock, within};
@@ -132,6 +134,7 @@ impl Stager {
             (usage.content != Content::Ext4 && kernel_tls::harms_xfs(), "--no-kernel-tls"),
         ];
         options.extend(flags.into_iter().filter(|flag| flag.0).map(|flag| flag.1.into()));
+        options.extend(volume.labels.get(VIA_LABEL).map(|via| format!("--via={via}")));
         let (id, name, usage) = (volume.id.clone(), volume.name.clone(), usage.clone());
         let device = Device::start(Mapping {
             id,
@@ -141,6 +144,7 @@ impl Stager {
             path: None,
             staged_at: None,
             has_ended: false,
+            ungrown: None,
         })?;
         lock(&self.devices).insert(volume.id.clone(), Arc::clone(&device));
         Ok(device)
@@ -167,6 +171,7 @@ impl Stager {
         // A clone may be larger than its source. A file system that cannot grow is still of use.
         if let Err(why) = grow(device, at, usage.content) {
             tracing::warn!("the file system on {} keeps its size: {why}", device.display());
+            self.at(id, None)?.note(|it| it.ungrown = Some(format!("the file system cannot grow: {why}")))?;
         }
         Ok(())
     }
@@ -244,10 +249,16 @@ impl Stager {
         );
         let (node, mapping) = (device.path()?, device.mapping());
         within(CHANGE_TIMEOUT, || {
+            require!(
+                !mapping.connection().is_some_and(|it| it.outgrown),
+                FailedPrecondition,
+                "{CANNOT_GROW}"
+            );
             require!(size_of(&node)? >= has, Unavailable, "{} has not grown yet", node.display());
             Ok(())
         })?;
-        grow(&node, mapping.staged_at.as_deref().unwrap_or(path), mapping.usage.content).map(|()| has)
+        grow(&node, mapping.staged_at.as_deref().unwrap_or(path), mapping.usage.content)?;
+        Ok(device.note(|it| it.ungrown = None).map(|()| has)?)
     }
 
     pub(crate) fn condition(&self, id: &str, path: &Path) -> Result<Condition> {
@@ -261,7 +272,11 @@ impl Stager {
             Some(mount) if mount.read_only && writes => {
                 Some("the file system has become read-only; see dmesg".into())
             }
-            _ => mapping.connection().and_then(|it| it.waiting).map(|why| format!("requests wait: {why}")),
+            _ => mapping
+                .connection()
+                .and_then(|it| it.waiting)
+                .map(|why| format!("requests wait: {why}"))
+                .or(mapping.ungrown),
         };
         let bytes = mapping.path.and_then(|node| size_of(&node).ok()).unwrap_or(0);
         Ok(Condition { bytes, file_system: rustix::fs::statvfs(path).ok().filter(|_| !is_raw), trouble })

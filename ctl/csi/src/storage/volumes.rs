@@ -12,6 +12,7 @@ use crate::fault::{Code, Fault, Result, found, require};
 
 /// The labels with a volume's [`Content`], and with the id of its [`Source`].
 pub(crate) const CONTENT_LABEL: &str = "blkrepl.io/content";
+pub(crate) const VIA_LABEL: &str = "blkrepl.io/via";
 const SOURCE_LABEL: &str = "blkrepl.io/source";
 const RESTORE_AFTER_S: u64 = 30 * 60;
 
@@ -77,6 +78,9 @@ impl Storage {
         let (mut request, mut labels, mut least) =
             (of_parameters(new), new.labels.clone(), new.content.bytes_min());
         labels.insert(CONTENT_LABEL.into(), word(new.content));
+        if !new.parameters.via.is_nbd() {
+            labels.insert(VIA_LABEL.into(), new.parameters.via.to_string());
+        }
         if let Some(source) = &new.source {
             let (id, (volume, point)) = match source {
                 Source::Volume(id) => (id, (self.volume(id)?, None)),
@@ -153,7 +157,7 @@ fn check_fits(nodes: &[NodeView], size: u64) -> Result<()> {
 
 /// A request that names only what the parameters say.
 fn of_parameters(new: &NewVolume) -> VolumeCreate {
-    let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _ } =
+    let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _, via: _ } =
         new.parameters;
     let (volume, spec) = (new.name.clone(), VolumeSpec { restore_after_s, ..VolumeSpec::default() });
     VolumeCreate {

@@ -112,6 +112,7 @@ pub(crate) struct Parameters {
     pub durability: Durability,
     pub restore_after_s: Option<u64>,
     pub file_system: Option<Content>,
+    pub via: blkrepl_cluster::Via,
 }
 
 impl Parameters {
@@ -137,6 +138,7 @@ impl Parameters {
             ("durability", "flush") => self.durability = Durability::Flush,
             ("durability", "always") => self.durability = Durability::Always,
             ("durability", _) => return Err(Fault::invalid("write flush or always")),
+            ("via", _) => self.via = value.parse().map_err(Fault::invalid)?,
             ("restoreafter", _) => self.restore_after_s = Some(parse_restore_after(value)?),
             ("fstype" | "csi.storage.k8s.io/fstype", _) => {
                 self.file_system = Some(Content::of_file_system(value)?)
@@ -145,7 +147,8 @@ impl Parameters {
             _ => require!(
                 key.starts_with("csi.storage.k8s.io/pv"),
                 InvalidArgument,
-                "there is no such parameter; there are copies, pool, checksums, durability, restoreAfter and fsType"
+                "there is no such parameter; there are copies, pool, checksums, durability, restoreAfter, via and \
+                 fsType"
             ),
         }
         Ok(())
@@ -159,7 +162,8 @@ mod tests {
     #[test]
     fn a_wrong_parameter_is_refused_by_its_name() {
         let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
-        for key in ["copies", "pool", "checksums", "durability", "restoreAfter", "fsType", "numberOfReplicas"]
+        for key in
+            ["copies", "pool", "checksums", "durability", "restoreAfter", "via", "fsType", "numberOfReplicas"]
         {
             assert!(parse(key, "-1").unwrap_err().1.starts_with(&format!("parameter {key}: ")));
         }

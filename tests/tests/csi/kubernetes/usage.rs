@@ -28,10 +28,12 @@ pub(super) fn mistakes_are_told(cluster: &mut Kubernetes) -> Result<()> {
 
 /// Also `fsGroup`, a read-only mount, and the primary near its pod.
 pub(super) fn one_machine_writes(cluster: &mut Kubernetes) -> Result<()> {
-    cluster.create(CLAIMS, &claim("one", &json!({})))?;
+    cluster.create_class("ublk", &json!({"via": "ublk"}))?;
+    cluster.create(CLAIMS, &claim("one", &json!({"storageClassName": "ublk"})))?;
     let mut first = pod("first", "m3", "one", "echo unflushed >/data/file; stat -c %g /data");
     first["spec"]["securityContext"] = json!({"runAsUser": 7, "fsGroup": 1234});
     cluster.create("pods", &first).and_then(|()| cluster.until_said("first", "1234"))?;
+    cluster.on("m3", "grep -e --via=ublk /run/blkrepl/csi/*.json")?;
     let volume = stored(cluster, "one")?;
     ensure!(volume["primary"] == "m3" && volume["labels"]["blkrepl.io/claim"] == "one", "{volume}");
 
