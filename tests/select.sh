@@ -2,12 +2,13 @@
 #
 # The gate is every test that no slice has taken from it, so no test is in neither.
 
-slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors)
+slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors ublk kills)
 
 # What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
 
 # One guest of each kind.
+ublk_of_gate='test(=nbd::what_is_sent_again_undoes_nothing::ublk)'
 guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_volume_of_fstab)/)
     | test(/^(first_day::|tls::a_device_with|package::after_use|package::third_release|first::(blocks|the_database))/)'
 guests_of_tutorial='test(/^first::the_page/)'
@@ -15,7 +16,7 @@ guests_of_tutorial='test(/^first::the_page/)'
 # The tests that each slice takes from the gate, as filters of cargo-nextest.
 declare -A taken=(
     [tutorial]="binary(guest) & ($guests_of_tutorial) | test(=readme::the_package_is_built)"
-    [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial | test(/^hypervisors::/))
+    [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial | test(/^hypervisors::|ublk$|_200_kills/))
         | binary(system) & test(/^(backup::s3|pacemaker::device|filesystem::.*_xfs_)/)"
     [mutants]='test(/^checks::(every_mutation|the_benches)/)
         | test(/model_of_the_data_path_(fails_without|with_three_nodes_in_wide)/)'
@@ -25,6 +26,8 @@ declare -A taken=(
     [speed]='test(/^checks::no_request_takes_more/) | binary(system) & test(/^placement::nine::/)'
     [kubernetes]='binary(csi) - test(/^(chart::|specification::|kubernetes::the_tutorial)/)'
     [hypervisors]='test(/^hypervisors::long_/)'
+    [ublk]="binary(guest) & test(/ublk$/) - $ublk_of_gate - test(/_200_kills/)"
+    [kills]='binary(guest) & test(/_200_kills/)'
 )
 
 # The tests of the gate that a slice runs again, with its own settings.
@@ -39,6 +42,8 @@ declare -A again=(
     [speed]='none()'
     [kubernetes]='none()'
     [hypervisors]='none()'
+    [ublk]='none()'
+    [kills]='none()'
 )
 
 # Each is the default of a variable: one that is set already wins.

@@ -175,6 +175,7 @@ set_up_machine() {
     [[ "${parts[*]} ${names[*]}" != *@(guests|backup|s3)* ]] || install_moto
     if may_install; then
         tests/vm/build >>"$logs/set-up.log" 2>&1 || echo "the guests' system could not be built, see $logs/set-up.log"
+        tests/vm/kernel 6.12 >>"$logs/set-up.log" 2>&1 || echo "Linux 6.12 could not be unpacked, see $logs/set-up.log"
         for module in fuse loop; do modprobe $module >/dev/null 2>&1; done
     fi
     mapfile -t missing < <(missing_packages; has prometheus && has promtool || echo prometheus)

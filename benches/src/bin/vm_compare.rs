@@ -5,7 +5,7 @@
 //!         [--only NAME]... [--part loads|connections|faults|resyncs]... [--quick]
 //!     cargo run -p blkrepl-benches --bin vm_compare -- --count [--rounds N] [--only NAME]... [--picture FILE]
 //!
-//! `--count`: instructions for each request, under qemu on Linux 6.12, which `benches/kernel` downloads.
+//! `--count`: instructions for each request, under qemu on Linux 6.12, which `tests/vm/kernel` downloads.
 //! `--quick`: one round with short loads and the smallest resync. `--only`: systems, by a part of the name. `--part`:
 //! not all that is done to them.
 //!

@@ -22,7 +22,7 @@ pub(super) fn svg(counts: &Counts) -> String {
         // Writing to a string does not fail.
         let _ =
             writeln!(body, r#"<text x="{}" y="{}" text-anchor="end">{load}</text>"#, LEFT - 8.0, y + 10.0);
-        for ((count, system), colour) in row.iter().zip(&counts.systems).zip(COLOURS) {
+        for ((count, system), colour) in row.iter().zip(&counts.systems).zip(COLOURS.iter().cycle()) {
             let len = BAR_LEN_MAX * count / most;
             let _ = writeln!(
                 body,

@@ -5,23 +5,19 @@
 //! else the host does. The time in which the machine's processor is idle is taken out. So is what a system does
 //! without any load, such as heartbeats: that depends on the time, and not on the requests.
 
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use blkrepl_tests::binary::{target_dir, workspace};
-use blkrepl_tests::proc::run;
 use blkrepl_tests::report::step;
-use blkrepl_tests::vm::{Kind, VmOptions};
+use blkrepl_tests::vm::{VmOptions, Way};
 
 use super::figures::median;
 use super::{Guest, NAME, Options, bars, loads};
 
 pub(super) const GUEST: &str = include_str!("counts.sh");
-/// Longest time of one step, and of the kernel's download. The emulated processor is slow.
+/// Longest time of one step. The emulated processor is slow.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(1800);
-/// The RAM disks of `benches/kernel` have 256 MiB, and DRBD needs some of that.
+/// The RAM disks have 256 MiB, and DRBD needs some of that.
 const SIZE_MIB_MAX: u64 = 250;
 const MEMORY_MIB: u32 = 3072;
 
@@ -35,10 +31,18 @@ struct System {
 
 /// The system that blkrepl is compared to.
 const BASE: &str = "DRBD";
-const SYSTEMS: [System; 5] = [
+const SYSTEMS: [System; 8] = [
     System { name: "plain disk", device: "$PLAIN", up: ":", down: ":" },
     System { name: BASE, device: "/dev/drbd0", up: "drbd_up", down: "drbd_down" },
-    System { name: "blkrepl", device: "$nbd", up: "local_up", down: "local_down" },
+    System { name: "blkrepl, nbd", device: "$nbd", up: "local_up", down: "local_down" },
+    System { name: "blkrepl, ublk", device: "$ublk", up: "nbd=$ublk local_up", down: "nbd=$ublk local_down" },
+    System { name: "nbd, no cache", device: "$nbd", up: "uncached_up", down: "local_down" },
+    System {
+        name: "ublk, no cache",
+        device: "$ublk",
+        up: "nbd=$ublk uncached_up",
+        down: "nbd=$ublk local_down",
+    },
     System { name: "with TLS", device: "$nbd", up: "local_up false", down: "local_down" },
     System { name: "with kernel TLS", device: "$nbd", up: "local_up true", down: "local_down" },
 ];
@@ -82,15 +86,11 @@ pub(super) fn machine(options: &Options) -> Result<VmOptions> {
     ensure!(options.size_mib <= SIZE_MIB_MAX, "with --count, --size takes at most {SIZE_MIB_MAX}");
     let names = SYSTEMS.map(|system| system.name);
     ensure!(names.iter().any(|name| options.wants_system(name)), "--only matches none of {names:?}");
-    let mut fetch = Command::new(workspace().join("benches/kernel"));
-    let fetched = run(fetch.env("CARGO_TARGET_DIR", target_dir()?), STEP_LIMIT)?.ok()?;
-    let dir = PathBuf::from(fetched.stdout.trim());
     Ok(VmOptions {
-        kernel: Some((dir.join("vmlinuz"), dir.join("initrd"))),
         counts_instructions: true,
-        cpus: 1,
+        words: Vec::new(),
         memory_mib: MEMORY_MIB,
-        ..VmOptions::new(Kind::Qemu)
+        ..Way::Ublk.options()?
     })
 }
 
@@ -110,6 +110,10 @@ pub(super) fn measure(guest: &Guest) -> Result<String> {
                 rounds.collect::<Result<_>>().with_context(|| format!("{}: {name}", system.name))?;
             step(NAME, &format!("{}: {name}: {rounds:.1?}", system.name));
             row.push(median(&rounds));
+        }
+        if system.name.starts_with("blkrepl") {
+            let pauses = guest.steps(&format!("count_moves {}", system.device))?;
+            step(NAME, &format!("{}: milliseconds that a move pauses a writer: {pauses}", system.name));
         }
         guest.steps(system.down)?;
         counts.systems.push(system.name);

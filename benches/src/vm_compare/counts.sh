@@ -5,6 +5,9 @@
 # Copied to memory, so that no program waits for the host.
 [ -d /run/bin ] || { mkdir /run/bin && cp /host/bin/blkrepl /run/bin/; }
 PATH=/run/bin:$PATH
+ublk=/dev/ublkb0
+# The size of the RAM disks is in KiB.
+[ -b /dev/ram0 ] || { modprobe -a aesni-intel tls && modprobe brd rd_nr=6 rd_size=262144; }
 
 # --- blkrepl on the primary's machine, as DRBD always is
 
@@ -21,8 +24,10 @@ local_up() {
     own_nodes
     own_ask status --json | jq -e --argjson tls "$#" --argjson kernel "${1-false}" \
         '(.tls.on // false) == ($tls == 1) and any(.nodes[]; .tls.kernel_sessions > 0) == $kernel'
-    own_map --config "$state/n$(own_primary)/node.toml"
+    own_map --config "$state/n$(own_primary)/node.toml" ${more_options-}
 }
+
+uncached_up() { durability=always more_options=--write-through local_up; }
 
 local_down() {
     own_down
@@ -53,6 +58,14 @@ count_fio() {
     load "$1" 50 250 --size=32M --clocksource=clock_gettime --gtod_reduce=1 --output=report \
         --exec_prerun='sh /run/clock' --exec_postrun='sh /run/clock' "${@:2}" >&2
     cat load.prerun.txt load.postrun.txt report
+}
+
+# count_moves DEVICE: the pauses of six moves.
+count_moves() {
+    for _ in {1..6}; do
+        watched "$1" 0.2 own_move
+        within 60 own_in_sync
+    done | jq --slurp --compact-output 'map(if .errors > 0 then error else .stall_ms | round end)'
 }
 
 as_postgres() { setpriv --reuid postgres --regid postgres --clear-groups "$@"; }

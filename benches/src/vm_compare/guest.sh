@@ -19,7 +19,7 @@ within() {
 now_us() { echo "${EPOCHREALTIME/./}"; }
 
 nbd_module() { [ -b $nbd ] || modprobe nbd nbds_max=4; }
-nbd_is_free() { [ "$(cat /sys/block/nbd0/size)" = 0 ]; }
+nbd_is_free() { ! grep -qs '[1-9]' /sys/block/${nbd#/dev/}/size; }
 nbd_is_there() { ! nbd_is_free; }
 
 # --- one file over NBD, not replicated
@@ -89,7 +89,10 @@ own_make() {
     done
 }
 
-own_create() { own_ask volume create vol0 --size "${SIZE_MIB}MiB" --replicas n1,n2 --checksums off; }
+own_create() {
+    own_ask volume create vol0 --size "${SIZE_MIB}MiB" --replicas n1,n2 --checksums off \
+        --durability "${durability-flush}"
+}
 
 # The nodes, with their volume in sync.
 own_nodes() {

@@ -1,7 +1,7 @@
 //! Boots a machine of `tests/src/vm`, runs commands in it one after the other, and shuts it down: to look at something
 //! by hand. Each command's output and exit code are printed; the exit code is that of the first that failed.
 //!
-//!     cargo run -p blkrepl-tests --bin vm -- [--systemd] [--disk MIB] [--put PROGRAM] uml|qemu COMMAND...
+//!     cargo run -p blkrepl-tests --bin vm -- [--systemd] [--disk MIB] [--put PROGRAM] uml|qemu|ublk|newest COMMAND...
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use blkrepl_tests::report::human;
-use blkrepl_tests::vm::{DiskKind, Init, Kind, Vm, VmOptions};
+use blkrepl_tests::vm::{DiskKind, Init, Kind, Vm, VmOptions, Way};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -35,10 +35,15 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Order> {
                 options.kind = if arg == "uml" { Kind::Uml } else { Kind::Qemu };
                 return Ok(Order { options, programs, commands: args.collect() });
             }
+            "ublk" | "newest" => {
+                let way = if arg == "ublk" { Way::Ublk } else { Way::NewestUblk };
+                let options = VmOptions { init: options.init, disks: options.disks, ..way.options()? };
+                return Ok(Order { options, programs, commands: args.collect() });
+            }
             _ => bail!("unknown argument {arg}"),
         }
     }
-    Err(anyhow!("which kind, uml or qemu?"))
+    Err(anyhow!("which kind, uml, qemu, ublk or newest?"))
 }
 
 fn run(order: Order) -> Result<i32> {

@@ -2,6 +2,7 @@
 //! told what to do by `tests/tests/guest/map.rs`; `BLKREPL_BIN` is the binary under test.
 //!
 //!     vm_rounds rounds ext4|xfs COUNT
+//!     vm_rounds kills ext4|xfs COUNT SEED
 //!     vm_rounds grow
 //!     vm_rounds load ext4|xfs DIR TELL
 //!     vm_rounds check ext4|xfs DIR COMMITTED
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use blkrepl_tests::mapped::{grow, power, rounds};
+use blkrepl_tests::mapped::{grow, kills, power, rounds};
 use blkrepl_tests::mount::FileSystem;
 
 fn file_system(name: &str) -> Result<FileSystem> {
@@ -27,6 +28,7 @@ fn run() -> Result<()> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words[..] {
         ["rounds", kind, count] => rounds::run(file_system(kind)?, count.parse().context("COUNT")?),
+        ["kills", kind, count, seed] => kills::run(file_system(kind)?, count.parse()?, seed.parse()?),
         ["grow"] => grow::run(),
         ["load", kind, dir, tell] => power::load(file_system(kind)?, Path::new(dir), Path::new(tell)),
         ["check", kind, dir, committed] => {

@@ -16,7 +16,8 @@ use crate::wait::wait_for;
 /// Longest time for one step, in a machine whose system calls are a hundred times dearer.
 const LIMIT: Duration = Duration::from_secs(120);
 /// What the kernel says only when a file system or a process was told of a failure, or waited for too long.
-const COMPLAINTS: [&str; 9] = [
+const COMPLAINTS: [&str; 10] = [
+    "Call Trace",
     "I/O error",
     "EXT4-fs error",
     "EXT4-fs warning",
@@ -34,6 +35,8 @@ pub struct Mapped {
     log: PathBuf,
     device: PathBuf,
     keeper: Option<Proc>,
+    /// The next keeper takes all nodes for those of other machines.
+    pub(super) only_relays: bool,
 }
 
 impl Mapped {
@@ -47,6 +50,7 @@ impl Mapped {
             log: dir.join("map.log"),
             device: PathBuf::new(),
             keeper: None,
+            only_relays: false,
         };
         mapped.keep()?;
         Ok(mapped)
@@ -65,6 +69,9 @@ impl Mapped {
     pub fn keep(&mut self) -> Result<()> {
         let mut command = Command::new(blkrepl()?);
         command.args(["map", "vol0", "--config"]).arg(&self.config);
+        command
+            .args(std::env::var("VIA").map(|via| format!("--via={via}")))
+            .args(self.only_relays.then_some("--only-relay"));
         let mut keeper = Proc::spawn("map", &mut command, &self.log)?;
         let device = wait_for("the device", LIMIT, || {
             let said = keeper.output();

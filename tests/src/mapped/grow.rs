@@ -9,11 +9,11 @@ use anyhow::{Result, ensure};
 use super::device::check_kernel_log;
 use super::{Mapped, MappedFs};
 use crate::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use crate::files;
 use crate::mount::FileSystem;
 use crate::proc::run_ok;
 use crate::report::{human, measured};
 use crate::wait::wait_for;
-use crate::{Cluster, ClusterOptions, files};
 
 const SIZE: u64 = 64 << 20;
 const GROWN: u64 = 256 << 20;
@@ -25,7 +25,7 @@ const CONTENT: u64 = 128 << 20;
 /// # Errors
 /// What did not hold.
 pub fn run() -> Result<()> {
-    let mut cluster = Cluster::start(ClusterOptions::sized(SIZE))?;
+    let mut cluster = super::rounds::start_cluster(SIZE)?;
     let mapped = Mapped::start(&cluster.dir().join("n1/node.toml"), cluster.dir())?;
     MappedFs::format(FileSystem::Ext4, mapped.device())?;
     let at = Path::new("/mnt/grown");

@@ -7,9 +7,15 @@
 mod device;
 pub mod dist;
 pub mod grow;
+pub mod kills;
 mod load;
 pub mod power;
 pub mod rounds;
 
 pub use device::{Mapped, MappedFs};
 pub use load::Load;
+
+/// True in the machine for ublk, which is emulated.
+fn is_slow() -> bool {
+    std::env::var("VIA").as_deref() == Ok("ublk")
+}

@@ -40,6 +40,9 @@ fn cluster(dir: &Path) -> Result<(Proc, Mapped)> {
     fs::create_dir_all(dir)?;
     let mut dev = Command::new(blkrepl()?);
     dev.args(["dev", "--size", &SIZE.to_string(), "--dir"]).arg(dir.join("nodes"));
+    if super::is_slow() {
+        dev.args(["--leases=5s", "--renew=1s", "--heartbeat=400ms", "--election=1500ms"]);
+    }
     let mut dev = Proc::spawn("dev", &mut dev, &dir.join("dev.log"))?;
     let served = wait_for("the cluster to serve", LIMIT, || match dev.exited()? {
         Some(status) => Ok(Err(anyhow!("the cluster ended with {status}"))),

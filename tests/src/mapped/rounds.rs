@@ -40,8 +40,25 @@ const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Move, Fault::Keeper, Fault::Rebo
 /// # Errors
 /// What did not hold.
 pub fn run(kind: FileSystem, count: u32) -> Result<()> {
+    under_load(kind, |name, cluster, mapped, load| faults(name, count, cluster, mapped, load))
+}
+
+/// In a slow machine, the usual leases would end, and a resync would yield to every request.
+pub(super) fn start_cluster(size: u64) -> Result<Cluster> {
+    if !super::is_slow() {
+        return Cluster::start(ClusterOptions::sized(size));
+    }
+    let cluster = Cluster::start(ClusterOptions::sized(size).long_lease().brief_intents())?;
+    cluster.must("volume set vol0 --resync-latency 1s").map(|_| cluster)
+}
+
+/// Runs `faults` while the databases work, and checks everything afterwards.
+pub(super) fn under_load(
+    kind: FileSystem,
+    faults: impl FnOnce(&str, &mut Cluster, &mut Mapped, &Load) -> Result<()>,
+) -> Result<()> {
     let name = format!("vm_map {}", kind.name());
-    let mut cluster = Cluster::start(ClusterOptions::sized(SIZE))?;
+    let mut cluster = start_cluster(SIZE)?;
     crate::proc::run_ok("chmod", &["755".as_ref(), cluster.dir().as_os_str()], SYNC_LIMIT)?;
     let scratch = cluster.dir().join("scratch");
     std::fs::create_dir_all(&scratch)?;
@@ -51,7 +68,7 @@ pub fn run(kind: FileSystem, count: u32) -> Result<()> {
     let fs = MappedFs::mount(kind, mapped.device(), at)?;
     let load = Load::start(at, &scratch)?;
     step(&name, "PostgreSQL, SQLite and a writer run on the mapped volume");
-    if let Err(reason) = faults(&name, count, &mut cluster, &mut mapped, &load) {
+    if let Err(reason) = faults(&name, &mut cluster, &mut mapped, &load) {
         // Before anything is ended, and then everything that waits for the device: it would wait for ever.
         let kept = evidence::keep(&name.replace(' ', "_"), Some(&cluster), &format!("{reason:#}"));
         let after = [kept.err(), mapped.give_up().err()].into_iter().flatten();

@@ -15,6 +15,7 @@ mod options;
 mod qemu;
 mod share;
 mod uml;
+mod way;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ use machine::Machine;
 pub use options::{DiskKind, Init, Kind, VmOptions};
 pub use share::Job;
 use share::Share;
+pub use way::Way;
 
 /// Longest time from power on to an agent that answers, with an emulated processor on a busy machine.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(180);

@@ -60,7 +60,9 @@ pub(super) fn command(
         // With these two features, Linux and libc copy with `rep movsb`, which qemu counts once for each byte.
         command.args(["-accel", "tcg", "-icount", "shift=0", "-cpu", "max,-erms,-fsrm"]);
     } else {
-        command.args(accelerators().iter().flat_map(|part| ["-accel", part])).args(["-cpu", "max"]);
+        // Emulated, a processor without AVX and `rep movsb` is twice as fast. The stock kernel is tested with both.
+        let model = if options.kernel.is_some() { "Westmere" } else { "max" };
+        command.args(accelerators().iter().flat_map(|part| ["-accel", part])).args(["-cpu", model]);
     }
     command.args(["-smp", &options.cpus.to_string(), "-m", &options.memory_mib.to_string()]);
     command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd);

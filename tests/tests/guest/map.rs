@@ -1,4 +1,4 @@
-//! `blkrepl map` on a real kernel's /dev/nbdN, with a file system and databases on it: the primary is killed, moved,
+//! `blkrepl map` on a real kernel's device, with a file system and databases on it: the primary is killed, moved,
 //! restarted, the keeper is killed, power is cut, the volume grows. File system and databases see pauses, no error;
 //! nothing that was reported is lost. `VM_KIND=qemu` has it done by an
 //! emulated machine with two processors. Skipped where machines cannot be booted.
@@ -13,7 +13,7 @@ use blkrepl_tests::depth;
 use blkrepl_tests::evidence::keep_tree;
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::scenario::fail;
-use blkrepl_tests::vm::{DiskKind, Job, Kind, Vm, VmOptions, text_of, unavailable};
+use blkrepl_tests::vm::{DiskKind, Job, Vm, VmOptions, Way, text_of, unavailable};
 use blkrepl_tests::wait::wait_until;
 
 /// Longest time for one round of each fault, all of them together, in a slow machine.
@@ -22,6 +22,8 @@ const CHECK_LIMIT: Duration = Duration::from_secs(240);
 /// Cuts of one new cluster's power, and the longest time from its start or its first write to the cut.
 const CUTS: usize = 3;
 const EARLY_MS: u64 = 4000;
+/// This test looks for races, so its machine has two processors.
+const KILLS: &str = "vm_map_kills";
 const DISK: u64 = 2 << 30;
 const MEMORY_MIB: u32 = 1536;
 
@@ -29,12 +31,11 @@ fn rounds() -> u32 {
     depth::rounds(1).try_into().unwrap_or(u32::MAX)
 }
 
-fn kind() -> Kind {
-    if std::env::var("VM_KIND").is_ok_and(|kind| kind == "qemu") { Kind::Qemu } else { Kind::Uml }
-}
-
-fn machine() -> Result<Vm> {
-    let options = VmOptions { memory_mib: MEMORY_MIB, ..VmOptions::new(kind()).disk(DISK, DiskKind::File) };
+fn machine(way: Way, name: &str) -> Result<Vm> {
+    let mut options = VmOptions { memory_mib: MEMORY_MIB, ..way.options()?.disk(DISK, DiskKind::File) };
+    if name.starts_with(KILLS) {
+        options.cpus = 2;
+    }
     let mut vm = Vm::new(options)?;
     vm.put_program(blkrepl()?)?;
     vm.put_program(Path::new(env!("CARGO_BIN_EXE_vm_rounds")))?;
@@ -58,13 +59,14 @@ fn run_in(vm: &Vm, command: &str, limit: Duration) -> Result<()> {
     done.ok().map(drop)
 }
 
-fn with_machine(name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
-    if let Some(reason) = unavailable(kind()) {
+fn with_machine(way: Way, name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
+    let name = &way.name(name);
+    if let Some(reason) = unavailable(way.kind()) {
         return skipped(name, &reason);
     }
     let started = Instant::now();
     let mut consoles = String::new();
-    let result = machine().and_then(|mut vm| {
+    let result = machine(way, name).and_then(|mut vm| {
         let made = run_in(&vm, &format!("mkfs.ext4 -q {}", vm.device(0)), CHECK_LIMIT);
         let result = made.and_then(|()| mount_disk(&vm)).and_then(|()| body(&mut vm));
         consoles = vm.consoles();
@@ -83,27 +85,30 @@ fn with_machine(name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
     step(name, &format!("passed in {}", human(started.elapsed())));
 }
 
-fn all_faults(fs: &str) {
+fn all_faults(way: Way, fs: &str) {
     let count = rounds();
-    with_machine(&format!("vm_map_{fs}"), |vm| {
+    with_machine(way, &format!("vm_map_{fs}"), |vm| {
         run_in(vm, &command(&format!("rounds {fs} {count}")), ROUND_LIMIT * (count + 1))
     });
 }
 
-#[test]
-fn databases_on_ext4_on_a_mapped_volume_see_pauses_and_no_error() {
-    all_faults("ext4");
-}
+on_ways!(databases_on_ext4_on_a_mapped_volume_see_pauses_and_no_error, [nbd, ublk], |way| {
+    all_faults(way, "ext4");
+});
 
-#[test]
-fn databases_on_xfs_on_a_mapped_volume_see_pauses_and_no_error() {
-    all_faults("xfs");
-}
+on_ways!(databases_on_xfs_on_a_mapped_volume_see_pauses_and_no_error, [nbd, ublk], |way| {
+    all_faults(way, "xfs");
+});
 
-#[test]
-fn a_mounted_file_system_grows_with_its_volume() {
-    with_machine("vm_map_grow", |vm| run_in(vm, &command("grow"), ROUND_LIMIT));
-}
+on_ways!(a_mounted_file_system_grows_with_its_volume, [nbd, newest_ublk], |way| {
+    with_machine(way, "vm_map_grow", |vm| run_in(vm, &command("grow"), ROUND_LIMIT));
+});
+
+on_ways!(databases_outlive_200_kills_of_node_and_keeper, [nbd, ublk, newest_ublk], |way| {
+    let seed = depth::seed();
+    let words = format!("kills {} 200 {seed}", if seed.is_multiple_of(2) { "ext4" } else { "xfs" });
+    with_machine(way, KILLS, |vm| run_in(vm, &command(&words), ROUND_LIMIT * 4));
+});
 
 /// Keeps what the nodes on the machine's disk said and say, as evidence of a failure; its content is not copied.
 const KEEP: &str = "
@@ -134,9 +139,9 @@ fn reported(log: &Path) -> u64 {
 }
 
 /// Cuts the power of one machine in each round, as `cut` does it with chance; what it says of that is told.
-fn cuts_of_power(name: &str, cut: impl Fn(&mut Vm, u32, &mut Random) -> Result<String>) {
+fn cuts_of_power(way: Way, name: &str, cut: impl Fn(&mut Vm, u32, &mut Random) -> Result<String>) {
     let seed = depth::seed();
-    with_machine(name, |vm| {
+    with_machine(way, name, |vm| {
         step(name, &format!("seed {seed}"));
         let mut random = Random::new(seed);
         for round in 0..rounds() {
@@ -146,13 +151,12 @@ fn cuts_of_power(name: &str, cut: impl Fn(&mut Vm, u32, &mut Random) -> Result<S
     });
 }
 
-#[test]
-fn what_was_reported_committed_is_there_after_a_cut_of_power() {
-    cuts_of_power("vm_map_power", |vm, round, random| {
+on_ways!(what_was_reported_committed_is_there_after_a_cut_of_power, [nbd, ublk], |way| {
+    cuts_of_power(way, "vm_map_power", |vm, round, random| {
         let committed = cut_under_load(vm, round, 20 + random.below(40))?;
         Ok(format!("cut after {committed} commits were reported: all there"))
     });
-}
+});
 
 /// Cuts the power once so many commits were reported, and looks after a boot; how many were reported in the end.
 fn cut_under_load(vm: &mut Vm, round: u32, enough: u64) -> Result<u64> {
@@ -201,13 +205,12 @@ fn mount_disk(vm: &Vm) -> Result<()> {
     run_in(vm, &format!("{mount} && echo 0 >/proc/sys/vm/dirty_writeback_centisecs"), CHECK_LIMIT)
 }
 
-#[test]
-fn a_new_cluster_serves_again_after_every_cut_of_power() {
-    cuts_of_power("vm_map_early", |vm, round, random| {
+on_ways!(a_new_cluster_serves_again_after_every_cut_of_power, [nbd, ublk], |way| {
+    cuts_of_power(way, "vm_map_early", |vm, round, random| {
         let told = cut_early(vm, round, random)?;
         Ok(format!("cut after writes {told:?} were reported: served again, all there"))
     });
-}
+});
 
 /// Cuts the power several times, the first time while a new cluster is made, then a moment after its device was written
 /// to. Each start looks whether what was reported before is there. The last number reported at each cut.

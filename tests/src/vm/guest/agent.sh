@@ -11,7 +11,8 @@ word() {
     done
 }
 export PATH=/host/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/15/bin
-export HOME=/root LANG=C.UTF-8
+VIA=$(word vm.via)
+export HOME=/root LANG=C.UTF-8 VIA=${VIA:-nbd}
 cd /root || exit 1
 ulimit -n 65536
 ulimit -l unlimited
@@ -23,6 +24,8 @@ exec 3<"$requests"
 stty raw -echo <&3
 stty -F /dev/vm-log raw
 mkdir -p /run/vm
+# These kernels would read the program from the host at each start.
+[ "$VIA" = nbd ] || { cp /host/bin/blkrepl /var/blkrepl && mount --bind /var/blkrepl /host/bin/blkrepl; }
 
 # Few programs, since starting one is what costs most here. Output goes to the host when it is complete: a file that
 # is still open reaches a shared directory late. The line's end shows the host that the exit code is whole.

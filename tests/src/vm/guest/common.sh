@@ -71,6 +71,8 @@ cluster() {
 }
 # The same with what is there.
 start_cluster() {
+    # The machine of ublk is emulated, and too slow for the usual timing.
+    [ $VIA = nbd ] || set -- "$1" --leases 5s --renew 1s --heartbeat 400ms --election 1500ms
     blkrepl dev --dir "$home" --size "$@" >/root/dev.log 2>&1 &
     dev=$!
     within 40 serves
@@ -116,10 +118,13 @@ end_cluster() {
 # map [OPTION...]: starts a keeper and waits for its device, in $device.
 map() {
     : >/root/map.log
-    blkrepl map $volume --node "127.0.0.1:${ports[1]}" --node "127.0.0.1:${ports[2]}" "$@" >>/root/map.log 2>&1 &
-    keeper=$!
+    start_keeper "$@"
     within 20 is_mapped
     device=$(sed -n 's/.* is mapped as //p' /root/map.log)
+}
+start_keeper() {
+    blkrepl map $volume --via $VIA --node=127.0.0.1:{${ports[1]},${ports[2]}} "$@" >>/root/map.log 2>&1 &
+    keeper=$!
 }
 is_mapped() { grep -q ' is mapped as ' /root/map.log; }
 unmap() {

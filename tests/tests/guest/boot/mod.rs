@@ -12,7 +12,7 @@ use blkrepl_tests::binary::workspace;
 use blkrepl_tests::mapped::dist;
 use blkrepl_tests::report::{human, measured, skipped};
 use blkrepl_tests::scenario::fail;
-use blkrepl_tests::vm::{DiskKind, Init, Kind, Vm, VmOptions, text_of, unavailable};
+use blkrepl_tests::vm::{DiskKind, Init, Vm, Way, text_of, unavailable};
 
 const NAME: &str = "vm_boot";
 const LIMIT: Duration = Duration::from_secs(180);
@@ -31,6 +31,7 @@ until grep -q "serves vol0" /tmp/dev.log; do sleep 0.2; done
 kill $!
 wait $! || true
 mkdir -p /etc/blkrepl
+echo BLKREPL_MAP=--via=$VIA >/etc/blkrepl/map
 ln -s /disk/nodes/n1/node.toml /etc/blkrepl/node.toml
 sed -i "s|^kind = \"data\"$|&\ndir = \"/disk/nodes/n1\"|;t" /disk/nodes/n1/node.toml
 sed -i "0,/^dir = /!{/^dir = /d}" /disk/nodes/n1/node.toml
@@ -92,7 +93,8 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
     vm.wait_started(LIMIT)?;
     vm.until("mountpoint -q /srv/db")?;
     measured(NAME, &format!("commands after {}, the volume of fstab is mounted", human(booted)));
-    vm.ok("test -s /srv/db/file && findmnt -n -o SOURCE /srv/db | grep -q /dev/nbd")?;
+    vm.ok("test -s /srv/db/file && findmnt -n -o SOURCE /srv/db | grep -q /dev/$VIA")?;
+    vm.ok("test -e /dev/disk/by-uuid/$(blkid -p -s UUID -o value /dev/blkrepl/vol0)")?;
     // A node under systemd gives the journal its fields.
     let fields = "journalctl -b -o cat -t blkrepl -u blkrepl.service PRIORITY=6 BLKREPL_VOLUME=vol0";
     vm.until(&format!("{fields} | grep 'volume=\"vol0\" kind='"))?;
@@ -161,7 +163,7 @@ fn boot_without_primary(vm: &mut Vm) -> Result<()> {
 
 /// Five volumes, each mounted in another way that the documents show, and on each a program that writes when it is
 /// asked to end, and takes two seconds for that. Nothing is flushed. The last one has its keeper and its program
-/// outside of all that systemd ends before it goes over to its last steps.
+/// outside of all that systemd ends before it goes over to its last steps. With ublk, systemd ends that keeper first.
 const WAYS: &str = r#"set -e
 cat >/usr/local/bin/late-writer <<'END'
 #!/bin/bash
@@ -195,7 +197,8 @@ ExecStopPost=/bin/umount /srv/own
 END
 systemctl daemon-reload
 systemctl start blkrepl-map@{hand,fstab,unit,own}.service
-setsid blkrepl map bare --config /etc/blkrepl/node.toml </dev/null >/root/bare.log 2>&1 &
+map=(blkrepl map bare --via $VIA --only-relay --config /etc/blkrepl/node.toml)
+if [ $VIA = ublk ]; then systemd-run -q "${map[@]}"; else setsid "${map[@]}" </dev/null >/root/bare.log 2>&1 & fi
 until [ -e /dev/blkrepl/bare ]; do sleep 0.1; done
 for way in hand fstab unit own bare; do mkfs.ext4 -q /dev/blkrepl/$way; done
 mount /dev/blkrepl/hand /srv/hand
@@ -214,7 +217,7 @@ for way in hand fstab unit own bare; do
     said=$(tr '\n' ' ' </srv/$way/file)
     [ "$said" = "first last " ] || { echo "$way: '$said'" >&2; bad=1; }
 done
-dmesg | grep 'nbd.*recovery' >&2 && bad=1
+dmesg | grep "$VIA.*recovery" >&2 && bad=1
 exit $bad"#;
 
 fn power_off(vm: &mut Vm) -> Result<()> {
@@ -239,13 +242,14 @@ fn power_off(vm: &mut Vm) -> Result<()> {
 }
 
 /// A machine on which everything is installed as documented, off.
-fn with_machine(name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
-    if let Some(reason) = unavailable(Kind::Uml) {
+fn with_machine(way: Way, name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
+    let name = &way.name(name);
+    if let Some(reason) = unavailable(way.kind()) {
         return skipped(name, &reason);
     }
     let mut consoles = String::new();
     let result = (|| {
-        let mut vm = Vm::new(VmOptions::new(Kind::Uml).disk(DISK, DiskKind::File))?;
+        let mut vm = Vm::new(way.options()?.disk(DISK, DiskKind::File))?;
         dist::put(&vm)?;
         vm.boot()?;
         let result = (|| {
@@ -265,19 +269,18 @@ fn with_machine(name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
     }
 }
 
-#[test]
-fn a_volume_of_fstab_is_there_after_a_boot_whatever_becomes_of_its_keeper() {
-    with_machine(NAME, |vm| {
+on_ways!(a_volume_of_fstab_is_there_after_a_boot_whatever_becomes_of_its_keeper, [nbd, ublk], |way| {
+    with_machine(way, NAME, |vm| {
         first_boot(vm).context("first boot")?;
         later_boot(vm).context("later boot")?;
         map_snapshot(vm).context("a snapshot")?;
         boot_without_primary(vm).context("boot without a primary")
     });
-}
+});
 
 #[test]
 fn the_units_are_confined_and_what_needs_root_still_works() {
-    with_machine("vm_boot_sandbox", |vm| {
+    with_machine(Way::Nbd, "vm_boot_sandbox", |vm| {
         vm.boot()?;
         vm.wait_started(LIMIT)?;
         vm.until("systemctl is-active -q blkrepl-map@vol0.service")?;
@@ -287,7 +290,6 @@ fn the_units_are_confined_and_what_needs_root_still_works() {
     });
 }
 
-#[test]
-fn what_is_written_until_a_power_off_is_there_afterwards_however_it_was_mounted() {
-    with_machine("vm_boot_power_off", power_off);
-}
+on_ways!(what_is_written_until_a_power_off_is_there_afterwards_however_it_was_mounted, [nbd, ublk], |way| {
+    with_machine(way, "vm_boot_power_off", power_off);
+});

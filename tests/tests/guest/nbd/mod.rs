@@ -3,8 +3,8 @@
 //!
 //! `clients.sh` holds what blktests' group `nbd` checks and the end of a device under I/O; `traps.sh` what a
 //! user may run into; `once.sh` that a request which is sent again undoes nothing; `memory.sh` that nodes and their
-//! device can be on one machine. Each is a script that runs in the machine and says what is wrong. Skipped where no
-//! machine can be booted.
+//! device can be on one machine. `hosts.sh` has a second host, and `ublk.sh` what only ublk does. Each is a script that
+//! runs in the machine and says what is wrong. Skipped where no machine can be booted.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::depth;
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::scenario::fail;
-use blkrepl_tests::vm::{Kind, Vm, VmOptions, unavailable};
+use blkrepl_tests::vm::{Vm, VmOptions, Way, unavailable};
 
 /// Longest time of one script, on a machine that is busy with others.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -22,20 +22,30 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// A script, with what it is given.
 struct Script {
     name: String,
+    way: Way,
     /// Its variables, as a shell sets them.
     given: String,
     text: &'static str,
     memory_mib: u32,
+    cpus: u32,
     limit: Duration,
 }
 
 impl Script {
-    fn new(name: &str, given: &str, text: &'static str) -> Self {
-        Self { name: format!("vm_nbd_{name}"), given: given.to_owned(), text, memory_mib: 1024, limit: LIMIT }
+    fn new(way: Way, name: &str, given: &str, text: &'static str) -> Self {
+        Self {
+            name: way.name(&format!("vm_nbd_{name}")),
+            way,
+            given: given.to_owned(),
+            text,
+            memory_mib: 1024,
+            cpus: 1,
+            limit: LIMIT,
+        }
     }
 
     fn run(&self, programs: &[&Path]) -> Result<()> {
-        let options = VmOptions { memory_mib: self.memory_mib, ..VmOptions::new(Kind::Uml) };
+        let options = VmOptions { memory_mib: self.memory_mib, cpus: self.cpus, ..self.way.options()? };
         let mut vm = Vm::new(options)?;
         vm.put_program(blkrepl()?)?;
         programs.iter().try_for_each(|program| vm.put_program(program))?;
@@ -49,7 +59,7 @@ impl Script {
     }
 
     fn test(&self, programs: &[&Path]) {
-        if let Some(reason) = unavailable(Kind::Uml) {
+        if let Some(reason) = unavailable(self.way.kind()) {
             skipped(&self.name, &reason);
             return;
         }
@@ -60,7 +70,8 @@ impl Script {
 }
 
 fn clients(way: &str) {
-    Script::new(&format!("clients_{way}"), &format!("way={way}"), include_str!("clients.sh")).test(&[]);
+    Script::new(Way::Nbd, &format!("clients_{way}"), &format!("way={way}"), include_str!("clients.sh"))
+        .test(&[]);
 }
 
 #[test]
@@ -78,24 +89,33 @@ fn nbd_client_by_ioctl_passes_what_blktests_checks() {
     clients("ioctl");
 }
 
-#[test]
-fn what_a_user_runs_into_ends_with_words() {
-    Script::new("traps", "", include_str!("traps.sh")).test(&[]);
-}
+on_ways!(what_a_user_runs_into_ends_with_words, [nbd, ublk], |way| {
+    Script::new(way, "traps", "", include_str!("traps.sh")).test(&[]);
+});
 
-#[test]
-fn what_is_sent_again_undoes_nothing() {
+on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
     // bash draws from 15 bits.
     let (seed, seconds) = (depth::seed() % 32768, depth::rounds(5));
     step("vm_nbd_once", &format!("seed {seed}"));
-    let mut script = Script::new("once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
+    let mut script =
+        Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
     script.limit += Duration::from_secs(seconds);
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
-}
+});
 
-#[test]
-fn nodes_and_their_device_share_a_machine_with_little_memory() {
-    let mut script = Script::new("memory", "mib=384 write_mib=600", include_str!("memory.sh"));
+on_ways!(nodes_and_their_device_share_a_machine_with_little_memory, [nbd, ublk], |way| {
+    let mut script = Script::new(way, "memory", "mib=384 write_mib=600", include_str!("memory.sh"));
     script.memory_mib = 384;
     script.test(&[]);
-}
+});
+
+on_ways!(a_host_that_is_cut_off_lands_no_late_write, [nbd, ublk], |way| {
+    let text = concat!(include_str!("../tls/common.sh"), include_str!("hosts.sh"));
+    Script::new(way, "hosts", "", text).test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
+});
+
+on_ways!(a_queue_goes_where_it_is_served_and_leaves_nothing, [ublk, newest_ublk], |way| {
+    let text = concat!(include_str!("../tls/common.sh"), include_str!("ublk.sh"));
+    let script = Script { cpus: 2, limit: LIMIT * 2, ..Script::new(way, "queue", "", text) };
+    script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
+});

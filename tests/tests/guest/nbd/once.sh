@@ -5,11 +5,6 @@
 # $seed and $seconds are given.
 RANDOM=$seed
 
-start_keeper() {
-    blkrepl map $volume --node "127.0.0.1:${ports[1]}" --node "127.0.0.1:${ports[2]}" >>/root/map.log 2>&1 &
-    keeper=$!
-}
-
 # Each begins with a primary and both replicas in sync, and leaves what heals by itself.
 kill_primary() {
     local name
@@ -30,6 +25,7 @@ stop_primary() {
     kill -STOP "$pid"
     tick
     for _ in $(seq 20); do tick; done
+    [ $VIA = nbd ] || sleep 5
     kill -CONT "$pid"
 }
 # Stopped for less than its lease: it goes on where it was, and so does the device.
@@ -52,7 +48,7 @@ kill_keeper_and_primary() {
     name=$(primary_of n3)
     lose_keeper "$(node_pid "$name")"
     pause
-    start_keeper
+    start_keeper --only-relay
     start_node "$name"
 }
 kill_secondary() {

@@ -102,6 +102,10 @@ leaves_nothing() {
     [ "$(<"/sys/block/$name/queue/io_timeout")" = 500 ] || die "requests are not looked at soon"
     grep -Eq '^none|\[none\]' "/sys/block/$name/queue/scheduler" || die "the device has a scheduler"
     unmap >/dev/null
+    if [ $VIA = ublk ]; then
+        [ -z "$(ls /sys/class/ublk-char)" ] || die "a device is left"
+        return
+    fi
     ! grep -Eq '(^| )mq-deadline' "/sys/block/$name/queue/scheduler" || die "the scheduler is left off"
     [ "$(<"/sys/block/$name/queue/io_timeout")" = 30000 ] || die "$(<"/sys/block/$name/queue/io_timeout") ms are left"
     [ "$(<"/sys/block/$name/queue/max_sectors_kb")" = 128 ] || die "longer requests are left"
@@ -219,6 +223,7 @@ twice() {
     unmap >/dev/null
     refused 'is not mapped' blkrepl unmap $volume
     refused 'is not an NBD device' blkrepl map $volume /dev/sda --node "$(node 1)"
+    modprobe nbd
     nbdkit --unix /run/nbdkit.sock --pidfile /run/nbdkit.pid memory 8M
     quick 20 nbd-client -unix /run/nbdkit.sock /dev/nbd3 >/dev/null
     refused '/dev/nbd3 is in use' blkrepl map $volume /dev/nbd3 --node "$(node 1)" --node "$(node 2)"
@@ -265,14 +270,16 @@ lineage_is_told() { blkrepl mapped --json | jq -r '.[0].waiting' | grep 'another
 
 # A kernel without the driver.
 without_module() {
-    modprobe -r nbd
-    local modules file
-    modules=/lib/modules/$(uname -r)
-    file=$(find "$modules" -name nbd.ko)
-    mv "$file" /root/nbd.ko
-    refused 'modprobe nbd' blkrepl map $volume --node "$(node 1)" --node "$(node 2)"
-    refused 'nbdfuse' blkrepl map $volume --node "$(node 1)" --node "$(node 2)"
-    mv /root/nbd.ko "$file"
+    local module=${VIA/ublk/ublk_drv} file
+    within 10 modprobe -r $module
+    file=$(find "/lib/modules/$(uname -r)" -name $module.ko)
+    mv "$file" /root/
+    refused "modprobe $module" blkrepl map $volume --via $VIA --node "$(node 1)" --node "$(node 2)"
+    if [ $VIA = nbd ]; then
+        refused 'nbdfuse' blkrepl map $volume --node "$(node 1)" --node "$(node 2)"
+        refused 'needs Linux 6.12' blkrepl map $volume --via ublk --node "$(node 1)"
+    fi
+    mv /root/$module.ko "$file"
     map
     unmap >/dev/null
 }

@@ -7,25 +7,24 @@ use anyhow::Result;
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::report::{measured, skipped};
 use blkrepl_tests::scenario::fail;
-use blkrepl_tests::vm::{Kind, Vm, VmOptions, unavailable};
+use blkrepl_tests::vm::{Vm, Way, unavailable};
 
 const NAME: &str = "vm_stops";
 const LIMIT: Duration = Duration::from_secs(600);
 
-fn run() -> Result<()> {
-    let mut vm = Vm::new(VmOptions::new(Kind::Uml))?;
+fn run(way: Way) -> Result<()> {
+    let mut vm = Vm::new(way.options()?)?;
     vm.put_program(blkrepl()?)?;
     vm.boot()?;
     vm.run_script("", include_str!("stops.sh"), LIMIT)?.lines().for_each(|line| measured(NAME, line));
     vm.shut_down()
 }
 
-#[test]
-fn a_service_stops_and_starts_again_whatever_has_become_of_its_file_system() {
-    if let Some(reason) = unavailable(Kind::Uml) {
-        return skipped(NAME, &reason);
+on_ways!(a_service_stops_and_starts_again_whatever_has_become_of_its_file_system, [nbd, ublk], |way| {
+    if let Some(reason) = unavailable(way.kind()) {
+        return skipped(&way.name(NAME), &reason);
     }
-    if let Err(reason) = run() {
-        fail(NAME, None, &format!("{reason:#}"));
+    if let Err(reason) = run(way) {
+        fail(&way.name(NAME), None, &format!("{reason:#}"));
     }
-}
+});

@@ -8,7 +8,7 @@ is_gone() { [ "$(blkrepl mapped --json | jq '[.. | .volume? | strings] | length'
 is_attached() { [ -e $at/daemon ]; }
 map_by_hand() {
     : >/root/map.log
-    blkrepl map $volume --config $home/node.toml >>/root/map.log 2>&1 &
+    blkrepl map $volume --via $VIA --config $home/node.toml >>/root/map.log 2>&1 &
     keeper=$!
     within 20 is_mapped
     device=$(sed -n 's/.* is mapped as //p' /root/map.log)
@@ -25,6 +25,7 @@ volume = "$volume"
 mount = "$at"
 start = "daemon:while sleep 0.2; do [ -e /run/quiet ] || echo line >>$at/daemon; done"
 check = { every = "300ms" }
+via = "$VIA"
 restarts = 20
 END
     blkrepl service create app --file /root/app.toml --stopped
@@ -69,7 +70,7 @@ freeze_and_kill_supervisor() {
 }
 # The ioctl that ext4 and XFS share, without a flush.
 shut_down() { python3 -c "import fcntl, os; fcntl.ioctl(os.open('$at', 0), 0x8004587d, (2).to_bytes(4, 'little'))"; }
-ext4_error() { echo test >"$(echo /sys/fs/ext4/nbd*)/trigger_fs_error"; }
+ext4_error() { echo test >"$(echo /sys/fs/ext4/$VIA*)/trigger_fs_error"; }
 
 # Always has a file open, but in a new process each time.
 keep_opening() {

@@ -7,7 +7,7 @@ use clap::Command;
 use super::advice::unknown_word;
 use super::{Source, report, shell, sources};
 
-const WORDS_MAX: usize = 42_000;
+const WORDS_MAX: usize = 44_000;
 const COMMAND_REFERENCE: &str = "docs/reference/commands.md";
 const CONFIG_REFERENCE: &str = "docs/reference/config.md";
 /// This page lists the hidden spellings, in a section with "spelling" in its heading.

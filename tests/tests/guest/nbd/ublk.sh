@@ -1,0 +1,151 @@
+# What only a ublk device does. Both data nodes run on this machine, so either can get the queue.
+export BLKREPL_ADMIN=$home/n3/admin.sock
+route() { within 40 mapping ".primary != null and .route == \"$1\""; }
+move() { settled && quick 30 blkrepl move $volume --to "$(other "$(primary_of n3)")" >&2; }
+no_device() { [ -z "$(ls /sys/class/ublk-char)" ] && [ "$(blkrepl mapped --json)" = '[]' ]; }
+works() {
+    route "$1"
+    counts
+    carries_large_requests
+    blkdiscard --force --offset 8M --length 1M "$device"
+    blkdiscard --force --zeroout --offset 9M --length 3M "$device"
+    dd status=none if="$device" bs=4M skip=2 count=1 iflag=direct | cmp --bytes 4M - /dev/zero
+}
+
+routes() {
+    map --only-relay --block-size 512
+    start_counting
+    works keeper
+    lose_keeper
+    map
+    works direct
+    lose_keeper
+    counts
+    map
+    move
+    works node
+    move
+    works direct
+    # No other process can get the queue of a node that hangs.
+    settled
+    local name
+    name=$(primary_of n3)
+    kill -STOP "$(node_pid "$name")"
+    within 60 grep 'hangs, so it is killed' /root/map.log
+    counts
+    start_node "$name"
+    end_counting
+    unmap >&2
+}
+
+# The kernel learns of the holder's death only from its timer.
+all_tags_taken() {
+    map --only-relay
+    kill -STOP "$(node_pid n1)" "$(node_pid n2)"
+    fio --name all --filename "$device" --direct 1 --ioengine libaio --iodepth 200 --rw randwrite --io_size 2M \
+        --verify crc32c --output /root/fio.log &
+    local load=$!
+    within 30 awk '{ exit $2 < 128 }' "/sys/block/${device#/dev/}/inflight"
+    lose_keeper
+    kill -CONT "$(node_pid n1)" "$(node_pid n2)"
+    map
+    within 25 no_process $load
+    wait $load
+    unmap >&2
+}
+
+removal_beside_a_hung_node() {
+    local name writer
+    map
+    route direct
+    name=$(primary_of n3)
+    lose_keeper
+    kill -STOP "$(node_pid "$name")"
+    dd if=/dev/zero of="$device" bs=4k count=1 oflag=direct 2>/tmp/dd &
+    writer=$!
+    within 10 awk '{ exit $2 < 1 }' "/sys/block/${device#/dev/}/inflight"
+    quick 20 blkrepl unmap $volume --force >&2
+    ! wait $writer || die "the write has succeeded"
+    start_node "$name"
+}
+
+# The keeper is killed at each moment after the kernel has made its device.
+kills_at_birth() {
+    local round end
+    for round in {0..11}; do
+        start_keeper
+        set +x
+        end=$((SECONDS + 20))
+        until compgen -G '/dev/ublkc*' >/dev/null || [ $SECONDS -gt $end ]; do :; done
+        read -r -t "$(printf 0.%03d $((round * round * 2)))" -u "$never" || true
+        lose_keeper
+        set -x
+        if ((round % 2)); then
+            map
+            quick 20 dd if="$device" of=/dev/null bs=4k count=1 iflag=direct status=none
+            unmap --force >&2
+        else
+            quick 20 blkrepl unmap $volume --force >&2
+        fi
+        within 10 no_device
+    done
+}
+
+names_and_partitions() {
+    refused 'no device of nbd' blkrepl map $volume /dev/ublkb5 --via nbd --config $home/n1/node.toml
+    map /dev/ublkb5
+    printf '\0\0\0\0\x83\0\0\0\0\x01\0\0\0\x08\0\0%48s\x55\xaa' | tr ' ' '\0' |
+        dd of=/dev/ublkb5 bs=1 seek=446 conv=fsync status=none
+    unmap >&2
+    map
+    within 10 test -b "${device}p1"
+    lose_keeper
+    refused 'unmap it first' blkrepl map $volume --via nbd --config $home/n1/node.toml
+    refused 'another /run/blkrepl' unshare --mount sh -c \
+        "mount -t tmpfs run /run && exec blkrepl map $volume --config $home/n1/node.toml"
+    keep --config $home/n1/node.toml
+    unmap >&2
+}
+
+grows() {
+    map
+    blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
+    if [[ $(uname -r) == 6.12.* ]]; then
+        within 20 mapping '.warning | test("map it again")'
+        mapping '.reconnects == 0'
+        unmap >&2
+        map
+    fi
+    within 20 dd if=/dev/zero of="$device" bs=1M seek=79 count=1 oflag=direct
+    unmap >&2
+}
+
+# Several queues in one reactor: a snapshot, and the disk of a guest, which loses its grant.
+guests() {
+    local BLKREPL_ADMIN=$home/n1/admin.sock disk=/dev/blkrepl/vm
+    blkrepl volume create vm --size 8MiB >&2
+    blkrepl guest libvirt g prepare <<<"<domain><metadata><b:via xmlns:b='urn:blkrepl:via'>ublk</b:via></metadata>
+        <devices><disk><source dev='$disk'/></disk></devices></domain>"
+    echo old | dd of=$disk seek=1 conv=sync oflag=direct status=none
+    blkrepl snapshot create vm@old >&2
+    blkrepl volume activate vm@old --via ublk >&2
+    echo new | dd of=$disk seek=1 conv=sync oflag=direct status=none
+    [ "$(blkrepl mapped --json | jq -c 'map(.route)')" = '["direct","direct"]' ]
+    [ "$(cat $disk@old $disk | tr -d '\0\n')" = oldnew ]
+    sleep 100 <$disk &
+    local guest=$!
+    blkrepl volume grant vm --release n1 >&2
+    within 30 no_process $guest
+    blkrepl volume deactivate vm@old >&2
+}
+
+cluster 64M
+for case in routes all_tags_taken removal_beside_a_hung_node kills_at_birth names_and_partitions grows guests; do
+    begun=$SECONDS
+    settled
+    $case
+    within 10 no_device
+    kernel_is_well
+    echo "$case in $((SECONDS - begun)) s"
+done
+within 10 modprobe -r ublk_drv
