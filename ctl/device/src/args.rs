@@ -66,7 +66,7 @@ pub struct UnmapArgs {
     /// Name of the volume or snapshot, or the device.
     #[arg(value_name = "VOLUME|DEVICE")]
     pub what: String,
-    /// Unmap even while in use. Unwritten data is lost.
+    /// Unmap even while in use. Unwritten data is lost. A node that hangs with the requests of a ublk device is killed.
     #[arg(long)]
     pub force: bool,
 }

@@ -114,6 +114,9 @@ fn fits(args: &MapArgs, mapped: &Mapped) -> Result<()> {
     {
         bail!("volume {volume} is mapped as {} already; unmap it first", node.display());
     }
+    if args.write_through && !writes_through(mapped) {
+        bail!("volume {volume} is mapped as {} without --write-through; unmap it first", node.display());
+    }
     if let Some(wanted) = args.block_size.filter(|wanted| *wanted != mapped.block_size) {
         let has = mapped.block_size;
         bail!(

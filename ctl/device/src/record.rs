@@ -19,8 +19,8 @@ use crate::device::DeviceIdentity;
 pub const RUN_DIR: &str = "/run/blkrepl/map";
 
 /// What to do about [`KeeperRecord::outgrown`].
-pub const CANNOT_GROW: &str = "the volume has grown, but a ublk device grows only from Linux 6.16 on. Unmap it and map it again, \
-                           or stop and start its service, guest or pod";
+pub const CANNOT_GROW: &str = "the volume has grown, but a ublk device grows only from Linux 6.16 on. Unmap it and \
+                               map it again, or stop and start its service, guest or pod";
 
 /// How the requests of a ublk device reach the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ impl Recorder {
 
     /// Records that the keeper is searching for the primary.
     pub(crate) fn searching(&mut self) {
-        (self.record.primary, self.record.called) = (None, None);
+        (self.record.primary, self.record.called, self.record.route) = (None, None, None);
         self.write();
     }
 
@@ -302,7 +302,20 @@ pub(crate) struct KeeperLock {
 pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
     use anyhow::Context;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    let file = DirLock::take(dir, &lock_of(volume), "blkrepl map")?;
+    // The keeper of a device that has just been unmapped is about to end.
+    let is_ending = |_: &u32| {
+        end_of(dir, volume).exists()
+            && read(dir, volume).is_none_or(|it| it.primary.is_none())
+            && keeper(dir, volume).is_some()
+    };
+    (0..30).take_while(is_ending).for_each(|_| std::thread::sleep(Duration::from_millis(100)));
+    let file = match DirLock::take(dir, &lock_of(volume), "blkrepl map") {
+        Err(node_dir::DirError::Locked { pid, .. }) => anyhow::bail!(
+            "process {pid} already runs `blkrepl map {volume}`. To change its options, end that process first; its \
+             device stays. `blkrepl unmap {volume}` removes the device"
+        ),
+        other => other.context("`blkrepl map` needs root")?,
+    };
     let Ok(address) = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}")) else {
         // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
         return Ok(KeeperLock { _file: file, _name: None });

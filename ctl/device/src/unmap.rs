@@ -51,6 +51,11 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
         );
     }
     let mut used = claim(mapped);
+    // udev reads a device after a program has written to it. Its workers have that word in their names.
+    if used.as_ref().is_err_and(|user| user.to_string().contains("udev")) {
+        kernel::wait_for_udev();
+        used = claim(mapped);
+    }
     if used.is_err() && shutdown::is_under_way() {
         match shutdown::unmount_all(&mut ThisMachine::new(mapped), Path::new(RUN_DIR)) {
             Ok(()) => used = claim(mapped),

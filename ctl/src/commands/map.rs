@@ -14,8 +14,8 @@ use crate::help::examples;
 /// Starting `map` again gives the device a new connection and the new options. Certificates are read for each
 /// connection; if they are broken, the last good certificate is used.
 ///
-/// --block-size is 512, 1024, 2048 or 4096; unmap first to change it. A write of only a part of 4096 bytes costs a
-/// read.
+/// Unmap first to change --via, --write-through or --block-size. The block size is 512, 1024, 2048 or 4096. A write of
+/// only a part of 4096 bytes costs a read.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("On a node of the cluster, map vol0 as /dev/nbd0", "blkrepl map vol0 /dev/nbd0"),

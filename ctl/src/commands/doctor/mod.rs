@@ -4,6 +4,7 @@
 //! not running.
 
 mod cluster;
+mod devices;
 mod finding;
 mod machine;
 mod report;
@@ -88,7 +89,9 @@ fn of_cluster(mut survey: Survey) -> Report {
             }
         }
     }
-    Report::new(Some(survey.status.asked.clone()), cluster::judge(&survey), survey.nodes)
+    let mut found = cluster::judge(&survey);
+    devices::judge(&mut found);
+    Report::new(Some(survey.status.asked.clone()), found, survey.nodes)
 }
 
 fn of_this_machine(
@@ -96,6 +99,7 @@ fn of_this_machine(
     config: Option<Result<config::NodeConfig, ConfigError>>,
 ) -> anyhow::Result<Report> {
     let mut found = Findings::default();
+    devices::judge(&mut found);
     let config = config.map(|read| {
         let refused = |error: ConfigError| {
             found.problem(

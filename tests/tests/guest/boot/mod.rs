@@ -109,9 +109,8 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
     vm.ok("systemctl stop blkrepl-map@vol0.service; mountpoint -q /srv/db && date >>/srv/db/file && sync")?;
     vm.ok("set -e; blkrepl mapped | grep 'no keeper'; systemctl start blkrepl-map@vol0.service")?;
     // Once it is unused, a stop ends the device, and its name goes.
-    vm.ok(
-        "set -e; umount /srv/db; systemctl stop blkrepl-map@vol0.service; blkrepl mapped | grep 'No volume'",
-    )?;
+    vm.ok("set -e; umount /srv/db; : >>/dev/blkrepl/vol0; systemctl stop blkrepl-map@vol0.service
+        blkrepl mapped | grep 'No volume'")?;
     vm.until("test ! -e /dev/blkrepl/vol0")?;
     let log = vm.ok("dmesg")?;
     ensure!(!log.contains("I/O error"), "the kernel was told of an error: {log}");

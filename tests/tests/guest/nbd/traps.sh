@@ -216,6 +216,8 @@ twice() {
     [ "$(blkrepl mapped --json | jq -c '.[] | [.volume, .device, .keeper]')" = "[\"$volume\",\"$device\",null]" ] ||
         die "$(blkrepl mapped --json)"
     blkrepl mapped | grep -q 'run blkrepl map again' || die "$(blkrepl mapped)"
+    [[ $(blkrepl doctor) == *"$device of volume $volume has no keeper"* ]] || die "$(blkrepl doctor)"
+    refused 'without --write-through' blkrepl map $volume --write-through --node "$(node 1)"
     refused "is mapped as $device already" blkrepl map $volume /dev/nbd7 --node "$(node 1)"
     local before=$device
     map

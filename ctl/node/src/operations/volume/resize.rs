@@ -149,8 +149,8 @@ async fn grow_all(
     let geometry = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry;
     let (size, remarks) = (geometry.size(), remarks + &snapshot_space::remark_if_small(name, &geometry));
     let text = format!(
-        "volume {name} has {} now (before: {}). Devices of `blkrepl map` grow at once, but a ublk device on Linux \
-         before 6.16 has to be unmapped and mapped again. Other clients see the new size when they connect \
+        "volume {name} has {} now (before: {}). Devices of `blkrepl map` grow within seconds, but a ublk device on \
+         Linux before 6.16 has to be unmapped and mapped again. Other clients see the new size when they connect \
          again{remarks}",
         bytes(size),
         if bytes(old) == bytes(size) { format!("{} less", bytes(size.abs_diff(old))) } else { bytes(old) }
