@@ -28,7 +28,9 @@ pub(super) fn mistakes_are_told(cluster: &mut Kubernetes) -> Result<()> {
 
 /// Also `fsGroup`, a read-only mount, and the primary near its pod.
 pub(super) fn one_machine_writes(cluster: &mut Kubernetes) -> Result<()> {
-    cluster.create_class("ublk", &json!({"via": "ublk"}))?;
+    let mut class = cluster.get("storageclasses/blkrepl")?;
+    (class["metadata"], class["parameters"]["via"]) = (json!({"name": "ublk"}), json!("ublk"));
+    cluster.create("storageclasses", &class)?;
     cluster.create(CLAIMS, &claim("one", &json!({"storageClassName": "ublk"})))?;
     let mut first = pod("first", "m3", "one", "echo unflushed >/data/file; stat -c %g /data");
     first["spec"]["securityContext"] = json!({"runAsUser": 7, "fsGroup": 1234});
