@@ -12,6 +12,7 @@
 //! nbd/                 the default driver: the kernel's NBD client
 //! ublk/                the other driver; entry has what the kernel does not keep of such a device
 //! device               the mapped devices, as sysfs shows them
+//! linux                the release of the kernel, its modules, and udev
 //! record               the files in /run in which a keeper reports its state
 //! shutdown             unmounts a device while the machine shuts down
 //! thaw                 ends a freeze before a device is given up
@@ -29,6 +30,7 @@ pub mod device;
 mod entry;
 mod front_end;
 mod keeper;
+mod linux;
 pub mod locator;
 mod map;
 mod mapped;
@@ -41,9 +43,10 @@ mod ublk;
 mod unmap;
 
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
+pub use linux::wait_for_udev;
 pub use map::map;
 pub use mapped::{MappedView, mapped, table, volume_of};
-pub use nbd::kernel::{check_kernel, wait_for_udev};
+pub use nbd::kernel::check_kernel;
 pub use nbd::kernel_tls;
 pub use thaw::thaw;
 pub use ublk::keep_at_shutdown;

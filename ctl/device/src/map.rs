@@ -19,6 +19,7 @@ use crate::args::MapArgs;
 use crate::device::{self, DeviceId, DeviceIdentity, Mapped};
 use crate::front_end::{DeviceParameters, FrontEnd};
 use crate::keeper::{self, Keeper, KeeperExit};
+use crate::linux::wait_for_udev;
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::device::KernelDevice;
 use crate::nbd::kernel::{self, KernelNbd};
@@ -183,7 +184,7 @@ impl Driver {
                 let mut device = UblkDevice::create(*control, index, &parameters, args.only_relay)?;
                 // After a failure, the keeper finds the connection dead, and makes another.
                 if device.replace(None, &found.connection).is_ok() {
-                    kernel::wait_for_udev();
+                    wait_for_udev();
                 }
                 announce(&args.volume, device.id);
                 Ok(Box::new(device))

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::args::UnmapArgs;
 use crate::device::{self, DeviceId, Mapped};
+use crate::linux::wait_for_udev;
 use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR};
 use crate::shutdown::{self, ThisMachine, UnmountError};
@@ -53,7 +54,7 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
     let mut used = claim(mapped);
     // udev reads a device after a program has written to it. Its workers have that word in their names.
     if used.as_ref().is_err_and(|user| user.to_string().contains("udev")) {
-        kernel::wait_for_udev();
+        wait_for_udev();
         used = claim(mapped);
     }
     if used.is_err() && shutdown::is_under_way() {

@@ -20,16 +20,15 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use blkrepl_host::child::{self, NO_TIMEOUT};
 
 use super::netlink::{Attributes, NetlinkFamily, number};
 use crate::device::{self, DeviceId, DeviceIdentity};
 use crate::front_end::DeviceParameters;
+use crate::linux::{load_module, wait_for_udev};
 
 /// The block layer's timeout for an unanswered request. Its timer may fire a second later, so a shorter timeout does
 /// not shorten a move (docs/internals/decisions/map.md).
@@ -44,8 +43,6 @@ const ENDLESS_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// How long `tune` waits for the kernel.
 const TUNE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for udev to create the links of a new device.
-const UDEV_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FAMILY: &str = "nbd";
 const FAMILY_VERSION: u8 = 1;
@@ -235,15 +232,6 @@ fn refused(index: Option<u32>, error: &io::Error) -> anyhow::Error {
     }
 }
 
-/// Runs `modprobe`. A failure is only logged: the caller's next step shows that the module is missing.
-pub(crate) fn load_module(name: &str) {
-    match child::ask("modprobe", &[name.as_ref()], NO_TIMEOUT) {
-        Ok(done) if done.status.success() => {}
-        Ok(done) => tracing::debug!("modprobe {name}: {}", done.err.trim()),
-        Err(error) => tracing::debug!("cannot run modprobe: {error}"),
-    }
-}
-
 /// Writes the sysfs settings that netlink has no attribute for, unless they are already set. Without them the device
 /// works, but is slower.
 ///
@@ -295,19 +283,5 @@ pub(crate) fn untune(index: u32, ended: &DeviceIdentity) {
         if let Err(error) = std::fs::write(&path, value) {
             tracing::debug!("cannot write {value} to {}: {error}", path.display());
         }
-    }
-}
-
-/// Waits until udev is done with all devices. It creates the links of a new device, and reads a device again after a
-/// program has written to it.
-pub fn wait_for_udev() {
-    if !Path::new("/run/udev/control").exists() {
-        return;
-    }
-    let timeout = format!("--timeout={}", UDEV_TIMEOUT.as_secs());
-    match child::ask("udevadm", &["settle".as_ref(), timeout.as_ref()], NO_TIMEOUT) {
-        Ok(done) if done.status.success() => {}
-        Ok(done) => tracing::warn!("udev is not done with the device yet: {}", done.status),
-        Err(error) => tracing::debug!("cannot run udevadm: {error}"),
     }
 }

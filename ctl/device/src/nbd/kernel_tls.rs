@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use blkrepl_tls::{Expect, Identity, Key, Purpose, Records, TlsError};
 
+use crate::linux::{is_at_least, load_module};
+
 /// Shortest time between two probes. A failing probe may make the kernel search for modules.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The first Linux release in which XFS on a device with kernel TLS leaks memory.
@@ -29,7 +31,7 @@ impl KernelTls {
     pub(crate) fn works(&self) -> bool {
         let mut tried = self.tried.lock().unwrap_or_else(PoisonError::into_inner);
         match &*tried {
-            None if !blkrepl_tls::kernel::is_loaded() => super::kernel::load_module("tls"),
+            None if !blkrepl_tls::kernel::is_loaded() => load_module("tls"),
             None => {}
             // The module is loaded now, so repeat the failed probe.
             Some((at, false)) if at.elapsed() >= PROBE_INTERVAL && blkrepl_tls::kernel::is_loaded() => {}
@@ -85,12 +87,6 @@ pub fn harms_xfs() -> bool {
 /// Like [`harms_xfs`], for a release string as `uname -r` prints it.
 pub fn release_harms_xfs(release: &str) -> bool {
     is_at_least(release, XFS_HARMED_FROM)
-}
-
-/// Compares a release of Linux with a version such as (6, 12).
-pub(crate) fn is_at_least(release: &str, least: (u32, u32)) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= least)
 }
 
 #[cfg(test)]

@@ -20,8 +20,7 @@ use blkrepl_reactor::ublk::Control;
 pub(crate) use self::device::UblkDevice;
 pub(crate) use self::removal::{remove, remove_unknown};
 pub use self::stand_in::keep_at_shutdown;
-use crate::nbd::kernel::load_module;
-use crate::nbd::kernel_tls::is_at_least;
+use crate::linux::{is_at_least, load_module};
 
 const LINUX_MIN: (u32, u32) = (6, 12);
 
