@@ -342,14 +342,8 @@ pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
 }
 
 /// The pid and uid of the process that listens at an address. The pid is 0 if the process is in another PID namespace.
-fn owner(address: &SocketAddr) -> Option<(i32, u32)> {
-    let connection = UnixStream::connect_addr(address).ok()?;
-    connection.set_nonblocking(true).ok()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().ok()?;
-    // A tokio socket can be created only inside a runtime.
-    let _inside = runtime.enter();
-    let owner = tokio::net::UnixStream::from_std(connection).ok()?.peer_cred().ok()?;
-    Some((owner.pid().unwrap_or(0), owner.uid()))
+fn owner(address: &SocketAddr) -> Option<(u32, u32)> {
+    blkrepl_reactor::ublk::peer(&UnixStream::connect_addr(address).ok()?)
 }
 
 /// The process id of the volume's keeper, if one is running.
@@ -369,9 +363,9 @@ mod tests {
         let target = ServerAddress::Tcp { host: "n1".into(), port: 5 };
         recorder.connected(&target, Some(&target));
         recorder.searching();
-        recorder.waiting("nobody is there", false);
+        recorder.waiting("no node answers", false);
         let record = read(dir.path(), "vol0").unwrap();
-        assert_eq!((record.primary, record.waiting.as_deref()), (None, Some("nobody is there")));
+        assert_eq!((record.primary, record.waiting.as_deref()), (None, Some("no node answers")));
         recorder.connected(&target, Some(&target));
         recorder.reconnected(Duration::from_millis(40));
         let mut next = Recorder::new(dir.path(), "vol0");

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use blkrepl_cluster::Via;
+use blkrepl_host::mounts;
 use blkrepl_host::users::{self, Claim};
 use serde::Serialize;
 
@@ -52,9 +53,11 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
         );
     }
     let mut used = claim(mapped);
-    // udev reads a device after a program has written to it. Its workers have that word in their names.
-    if used.as_ref().is_err_and(|user| user.to_string().contains("udev")) {
-        wait_for_udev();
+    if used.is_err() {
+        // udev reads a device after a program has written to it. Its workers have that word in their names.
+        if users::openers(&mapped.tree(), &mounts::everywhere()).any(|(_, name)| name.contains("udev")) {
+            wait_for_udev();
+        }
         used = claim(mapped);
     }
     if used.is_err() && shutdown::is_under_way() {

@@ -581,15 +581,17 @@ impl Io {
 
     /// Completes when the other side of a socket has shut down, or the socket fails [R24].
     pub(super) fn watch_shutdown(&mut self, socket: &Rc<OwnedFd>, token: RingToken) {
-        let entry =
-            opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), u32::from(libc::POLLRDHUP as u16)).build();
-        self.push(entry, token, Hold::Nothing, socket);
+        self.poll(socket, libc::POLLRDHUP, token);
     }
 
     /// Completes when a socket has something to read or accept, or has ended. The result has the events of `poll`.
     pub(super) fn watch_input(&mut self, socket: &Rc<OwnedFd>, token: RingToken) {
+        self.poll(socket, libc::POLLIN, token);
+    }
+
+    fn poll(&mut self, socket: &Rc<OwnedFd>, events: i16, token: RingToken) {
         let entry =
-            opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), u32::from(libc::POLLIN as u16)).build();
+            opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), events.cast_unsigned().into()).build();
         self.push(entry, token, Hold::Nothing, socket);
     }
 

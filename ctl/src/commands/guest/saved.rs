@@ -2,8 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::SystemTime;
+
+use blkrepl_host::mounts::{descriptors, name_of, processes};
 
 /// Where `virsh managedsave` puts a domain's memory.
 const MANAGED: &str = "/var/lib/libvirt/qemu/save";
@@ -14,14 +16,10 @@ const HEAD_LEN: usize = 4096;
 /// When the memory was saved; of several files, the oldest counts.
 pub(super) fn time(domain: &str, uuid: &str) -> Option<SystemTime> {
     // With --bypass-cache, libvirt_iohelper has the file.
-    let is_libvirt =
-        |process: &PathBuf| fs::read_to_string(process.join("comm")).is_ok_and(|name| name.contains("virt"));
-    let open = entries("/proc".into()).filter(is_libvirt).flat_map(|process| entries(process.join("fd")));
+    let of_libvirt = processes().filter(|(_, process)| name_of(process).contains("virt"));
+    let open =
+        of_libvirt.flat_map(|(_, process)| Vec::from_iter(descriptors(&process).map(|(file, _)| file)));
     open.chain([format!("{MANAGED}/{domain}.save").into()]).filter_map(|file| time_of(&file, uuid)).min()
-}
-
-fn entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn time_of(file: &Path, uuid: &str) -> Option<SystemTime> {
