@@ -47,15 +47,21 @@ impl Entry {
 
     /// Fails as not found unless the entry's device still exists.
     pub(crate) fn identity(&self) -> io::Result<String> {
-        let (stamp, mark) = (self.read("stamp")?, self.read("mark")?);
-        let is_still_open = || {
-            Control::open().and_then(|mut it| it.info(self.index)).is_ok_and(|it| it.mark.to_string() == mark)
-        };
-        match ublk::stamp(self.index) {
-            Ok(now) if now == stamp => self.read("backend"),
-            Err(_) if is_still_open() => self.read("backend"),
-            _ => Err(io::ErrorKind::NotFound.into()),
+        let stamp = self.read("stamp")?;
+        let exists = ublk::stamp(self.index).map_or_else(|_| self.is_still_open(&stamp), |now| now == stamp);
+        if exists { self.read("backend") } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
+    /// Asks the kernel about a removed device, until it is gone. The entry stays, as a new device may just replace it.
+    fn is_still_open(&self, stamp: &str) -> bool {
+        if self.read("gone").is_ok_and(|gone| gone == stamp) {
+            return false;
         }
+        let info = Control::open().and_then(|mut control| control.info(self.index));
+        if info.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::ENODEV)) {
+            let _is_asked_again = fs::write(self.dir.join("gone"), stamp);
+        }
+        info.is_ok_and(|info| self.read("mark").is_ok_and(|mark| mark == info.mark.to_string()))
     }
 
     /// Copies from sysfs what is needed after the removal.
