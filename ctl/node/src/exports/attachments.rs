@@ -119,6 +119,11 @@ impl Attachments {
         clients.into_iter().map(str::to_owned).collect()
     }
 
+    /// The client hosts that read this snapshot of a volume on this node, or any of its snapshots.
+    pub(crate) fn snapshot_readers(&self, volume: VolumeId, only: Option<PointId>) -> BTreeSet<String> {
+        self.lock().get(&volume).map(|connected| connected.snapshot_readers(only)).unwrap_or_default()
+    }
+
     /// Applies a new cluster state, in which the volumes `changed` differ from the state of the last call: closes the
     /// connections of clients that the state no longer admits.
     pub(crate) fn follow_all(&self, state: &ClusterState, changed: &BTreeSet<VolumeId>) {
@@ -413,7 +418,7 @@ pub(crate) fn admit_to_snapshot(
     changes: Vec<Arc<ChangeSet>>,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
     let mut ticket =
-        admit_reader(attachments, volume, applicant, Serves::Snapshot, "it is a snapshot".into())?;
+        admit_reader(attachments, volume, applicant, Serves::Snapshot(snapshot), "it is a snapshot".into())?;
     (ticket.snapshot, ticket.changes) = (Some(snapshot), changes);
     Ok(Box::new(ticket))
 }

@@ -44,10 +44,17 @@ writers b n1
 
 # Only the holder's node is dead.
 in_sync b
+for name in read unread; do n2 blkrepl snapshot create b@$name; done
+activate n1 b@read
+primary b n1
 end n1 node
+n2 blkrepl snapshot delete b@unread --yes
 fails 'still connected' activate n2 b
 write n1 b three
+holds n1 b@read two
+fails 'n1 reads a snapshot' n2 blkrepl snapshot delete b@read --yes
 serve n1
+deactivate n1 b@read
 in_sync b
 in_sync a
 soon n1 blkrepl volume move b --to n1

@@ -279,6 +279,13 @@ calls! {
         refusal: InReleased,
     }
 
+    /// Name those of them that read its snapshots, or `only` one snapshot.
+    SnapshotReaders { volume: VolumeId, only: Option<PointId> } -> BTreeSet<String> {
+        call: [NodeCall::SnapshotReaders { volume, only }],
+        answer: |hosts| [NodeAnswer::Readers(hosts)],
+        refusal: Plain,
+    }
+
     /// Check that your replica's disk can be released to DRBD.
     ReleaseLook { volume: VolumeId } -> () {
         call: [NodeCall::Release(ReleaseCall::Look(volume))],

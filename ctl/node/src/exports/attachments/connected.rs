@@ -12,6 +12,7 @@ use blkrepl_cluster::security::Access;
 use blkrepl_cluster::{Attachment, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Fingerprint, LogIndex, Member, Reign, VolumeId};
 use blkrepl_reactor::{ClientKey, CloseReason};
+use blkrepl_snapshots::PointId;
 use tokio::time::Instant;
 
 /// How long a disconnected client stays attached, so that it can reconnect, after the primary has changed, has
@@ -92,7 +93,7 @@ pub(super) enum Serves {
     Live,
     /// The live volume, read-only, for as long as the client has a grant.
     Granted,
-    Snapshot,
+    Snapshot(PointId),
     /// The live volume of a standby, to the mirror's session with this number.
     Mirror(u64),
 }
@@ -120,14 +121,14 @@ impl ClientConnection {
         let fits_grants = record.is_none_or(|record| match self.serves {
             Serves::Live => self.only_reads || record.grant_bars(&self.client).is_none(),
             Serves::Granted => record.grants.is_none() || record.grant_of(&self.client).is_some(),
-            Serves::Snapshot | Serves::Mirror(_) => true,
+            Serves::Snapshot(_) | Serves::Mirror(_) => true,
         });
         let mirror = state.mirror_of(volume).map(|(_, mirror)| mirror);
         let fits_role = match self.serves {
             Serves::Live | Serves::Granted => {
                 mirror.is_none_or(|m| !m.role.is_standby() && (!self.writes || m.role.keeps_writers()))
             }
-            Serves::Snapshot => true,
+            Serves::Snapshot(_) => true,
             Serves::Mirror(session) => mirror.is_some_and(|mirror| mirror.admits_session(session)),
         };
         fits_grants
@@ -191,6 +192,12 @@ impl Connected {
 
     pub(super) fn clients(&self) -> BTreeSet<&str> {
         self.all().map(|c| c.client.as_str()).collect()
+    }
+
+    /// The clients that read this snapshot, or any.
+    pub(super) fn snapshot_readers(&self, only: Option<PointId>) -> BTreeSet<String> {
+        let reads = |serves| matches!(serves, Serves::Snapshot(id) if only.is_none_or(|only| only == id));
+        self.all().filter(|c| reads(c.serves)).map(|c| c.client.clone()).collect()
     }
 
     /// The name of a client that connects from `host`. A client keeps the name under which its session was admitted, or

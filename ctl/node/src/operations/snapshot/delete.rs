@@ -52,7 +52,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
         return Ok(Done { size: Some(point.size), ..done(&ops.cluster, having[0].id, text) });
     }
     for volume in &having {
-        end_activations(&ops.cluster, volume, Some(name)).await?;
+        end_activations(&ops.cluster, volume, Some((name, point.id))).await?;
     }
     remove(&ops.cluster, &having, point.id, keep_bookmark).await?;
     let fate = if keep_bookmark { "a bookmark now" } else { "deleted" };

@@ -1,6 +1,7 @@
 //! Takes a volume from the machine that has activated it. A machine whose node answers decides that itself. Any other
 //! is fenced, once the primary has had no connection from it for a while: its guest may outlive its node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::process::Command;
 use std::sync::Arc;
@@ -8,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::request::VolumeVacate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::VolumeRecord;
 use blkrepl_cluster::grants::GrantOp;
+use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::activated::{Marks, exports};
 use blkrepl_host::{task, tool, unconfined};
 use blkrepl_nbd::split_export;
+use blkrepl_snapshots::PointId;
 use tokio::time::{sleep, timeout};
 
 use super::grant;
@@ -102,30 +104,70 @@ impl Handler<calls::Vacate> for Operations {
 }
 
 /// Before a deletion: ends the idle activations of a volume and its snapshots, or `only` of one snapshot. Fails if a
-/// guest has such a device open.
+/// guest has such a device open, or may have.
+///
+/// Every node is asked, because a new primary does not know a reader until it has reconnected.
 pub(crate) async fn end_activations(
+    cluster: &Arc<Cluster>,
+    record: &VolumeRecord,
+    only: Option<(&str, PointId)>,
+) -> Result<(), Refusal> {
+    let (state, volume, (name, point)) = (cluster.state(), record.id, only.unzip());
+    if state.level < Level::FLEET {
+        return Ok(());
+    }
+    let probes =
+        state.nodes.keys().filter(|id| !state.only_votes(**id)).map(|&id| (id, id, calls::Serves { volume }));
+    let mut silent = Vec::new();
+    for (node, probe) in BTreeMap::from_iter(cluster.call_all(probes.collect(), PROBE_TIMEOUT).await) {
+        let (host, call) = (state.node_label(node), calls::Deactivate { volume, only: name.map(Into::into) });
+        if probe.is_err() {
+            silent.push(host);
+            continue;
+        }
+        match cluster.call(node, call, DEACTIVATE_TIMEOUT * 2).await {
+            Ok(()) => {}
+            Err(CallError::Refused(why)) => return Err(RefusalKind::InUse.with(format!("on {host}, {why}"))),
+            Err(_) => silent.push(host),
+        }
+    }
+    // The caller may have waited for a failover.
+    check_no_reader(cluster, cluster.state().volumes.get(&volume).unwrap_or(record), point, &silent).await
+}
+
+/// Fails if the primary serves what is to be deleted to a `silent` node's machine, or to a host with a grant.
+async fn check_no_reader(
     cluster: &Cluster,
     record: &VolumeRecord,
-    only: Option<&str>,
+    only: Option<PointId>,
+    silent: &[String],
 ) -> Result<(), Refusal> {
     let (Some(primary), volume) = (record.primary, record.id) else { return Ok(()) };
-    for host in cluster.call(primary.node, calls::Clients { volume }, CALL_TIMEOUT).await.unwrap_or_default()
-    {
-        let call = calls::Deactivate { volume, only: only.map(Into::into) };
-        let answer = match cluster.state().node_by_name(&host) {
-            Some(node) => Some(cluster.call(node.id, call, DEACTIVATE_TIMEOUT * 2).await),
-            None => None,
-        };
-        match answer {
-            Some(Ok(())) => {}
-            Some(Err(CallError::Refused(why))) => {
-                return Err(RefusalKind::InUse.with(format!("on {host}, {why}")));
-            }
-            _ if only.is_none() && record.grant_of(&host).is_some() => return Err(used_by(record, &host)),
-            _ => {}
+    if !silent.is_empty() {
+        let readers =
+            cluster.call(primary.node, calls::SnapshotReaders { volume, only }, CALL_TIMEOUT).await?;
+        if let Some(host) = silent.iter().find(|host| readers.contains(*host)) {
+            return Err(RefusalKind::InUse.with(format!(
+                "{host} reads a snapshot that would be deleted, and its node does not say whether a guest needs it. \
+                 Start that node; if the machine is dead, try again in a minute"
+            )));
+        }
+    }
+    if only.is_none() && record.grants.is_some() {
+        let clients = cluster.call(primary.node, calls::Clients { volume }, CALL_TIMEOUT).await?;
+        let is_unasked =
+            |host: &&String| silent.contains(host) || cluster.state().node_by_name(host).is_none();
+        if let Some(host) = clients.iter().filter(is_unasked).find(|host| record.grant_of(host).is_some()) {
+            return Err(used_by(record, host));
         }
     }
     Ok(())
+}
+
+impl Handler<calls::SnapshotReaders> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::SnapshotReaders) -> Result<BTreeSet<String>, Refusal> {
+        Ok(self.attachments.snapshot_readers(call.volume, call.only))
+    }
 }
 
 impl Handler<calls::Deactivate> for Operations {
