@@ -1,6 +1,6 @@
 //! `blkrepl map`: makes a device for a volume, or takes over an existing one, and runs its keeper.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -15,6 +15,7 @@ use blkrepl_nbd::{NbdError, OptionErrorKind, ServerAddress};
 use blkrepl_reactor::ublk::Control;
 
 use crate::access::{NbdAccess, Wishes};
+use crate::activation::last_use;
 use crate::args::MapArgs;
 use crate::device::{self, DeviceId, DeviceIdentity, Mapped};
 use crate::front_end::{DeviceParameters, FrontEnd};
@@ -73,6 +74,11 @@ pub fn map(args: &MapArgs) -> Result<()> {
                 return Ok(());
             };
             recorder.only_reads(args.read_only);
+            if !args.read_only
+                && let Ok(node) = config::load(config_file(args))
+            {
+                last_use::forget_unless_activated(&node.dir, &args.volume);
+            }
             front = driver.create(args, parameters(args, session, &found)?, &found)?;
             Keeper::of_new(&mut *front, locator, recorder, found)
         }
@@ -217,21 +223,24 @@ fn announce(volume: &str, id: DeviceId) {
     console::out(format_args!("{}/dev/{id}", crate::child::announcement(volume)));
 }
 
+fn config_file(args: &MapArgs) -> &Path {
+    args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT))
+}
+
 /// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.
 fn cluster(args: &MapArgs) -> Result<(Vec<ServerAddress>, NbdAccess)> {
     if !args.nodes.is_empty() {
         let access = args.tls_certificates.as_deref().map(NbdAccess::with_folder).transpose()?;
         return Ok((args.nodes.clone(), access.unwrap_or_default()));
     }
-    let given = args.config.clone();
-    let file = given.clone().unwrap_or_else(|| PathBuf::from(CONFIG_DEFAULT));
-    if given.is_none() && !file.exists() {
+    let file = config_file(args);
+    if args.config.is_none() && !file.exists() {
         bail!(
             "no node of the cluster is known, since there is no {CONFIG_DEFAULT}. Name the NBD address of a node with \
              --node HOST:PORT, or the config of this machine's node with --config"
         );
     }
-    let config = config::load(&file)?;
+    let config = config::load(file)?;
     // The node of this machine first: its socket needs no network.
     let own = (config.kind == NodeKind::Data).then(|| ServerAddress::Unix(config.nbd_unix.clone()));
     let others = config.founders.iter().filter(|f| f.id != config.id).filter_map(|f| target_of(&f.nbd));

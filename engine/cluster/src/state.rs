@@ -287,12 +287,15 @@ pub struct Tenure {
     /// if that host stays, and is skipped otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lent: Option<u64>,
+    /// How often the host of a tenure has been allowed to write again, which begins no new tenure; absent if never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewals: Option<u64>,
 }
 
 impl Tenure {
     /// The first tenure of a volume that is attached to `holder`.
     pub(super) fn first(holder: Option<&str>) -> Self {
-        Self { number: 1, client: holder.map(Into::into), written: 1, lent: None }
+        Self { number: 1, client: holder.map(Into::into), written: 1, lent: None, renewals: None }
     }
 
     /// The lowest number that no client has got.
@@ -317,7 +320,7 @@ impl Tenure {
     /// Begins a new tenure for a shared volume, in which any number of clients may write.
     pub(super) fn share(&mut self) {
         let number = self.next();
-        *self = Self { number, client: None, written: number, lent: None };
+        *self = Self { number, client: None, written: number, lent: None, ..*self };
     }
 }
 

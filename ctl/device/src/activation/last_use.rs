@@ -2,7 +2,7 @@
 //! destroy what has been written since.
 //!
 //! A file in the node's directory says when the last use of a volume began on this machine. The memory matches if it
-//! was saved after that, and if the cluster knows of no later writer.
+//! was saved after that, and if the cluster knows of no later writer, and of no later grant to this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use blkrepl_api::{Admin, VolumeView};
 use blkrepl_storage::durable;
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, node_dir, served};
+use super::{Disk, Slot, look, node_dir, retry_until, served};
 
 /// A later release reads this, so fields are only added.
 #[derive(Serialize, Deserialize)]
@@ -21,6 +21,23 @@ struct LastUse {
     began: SystemTime,
     origin: String,
     tenure: Option<u64>,
+    #[serde(default)]
+    renewals: Option<u64>,
+}
+
+impl LastUse {
+    fn read(node_dir: &Path, volume: &str) -> Option<Self> {
+        serde_json::from_slice(&fs::read(file(node_dir, volume)).ok()?).ok()
+    }
+
+    fn save(&self, node_dir: &Path, volume: &str) -> Result<()> {
+        fs::create_dir_all(file(node_dir, ""))?;
+        Ok(durable::replace(&file(node_dir, volume), &serde_json::to_vec(self)?)?)
+    }
+}
+
+fn renewals(volume: &VolumeView) -> Option<u64> {
+    volume.tenure.as_ref()?.renewals
 }
 
 fn file(node_dir: &Path, volume: &str) -> PathBuf {
@@ -48,31 +65,45 @@ pub fn note(admin: &Admin, disks: &[Disk], began: SystemTime) {
     }
 }
 
+/// Forgets the earlier use first, which works while the node is down.
 fn note_one(admin: &Admin, name: &str, began: SystemTime) -> Result<()> {
-    let Some(record) = super::Slot::at(name).record() else { return Ok(()) };
+    let Some(record) = Slot::at(name).record() else { return Ok(()) };
     let dir = blkrepl_host::config::load(&record.config)?.dir;
     let _may_be_the_first = fs::remove_file(file(&dir, name));
-    let volume = super::look(admin, name)?.1;
+    let volume = look(admin, name)?.1;
     let tenure = volume.tenure.as_ref().map(|it| it.lent.unwrap_or(it.number));
-    fs::create_dir_all(file(&dir, ""))?;
-    Ok(durable::replace(
-        &file(&dir, name),
-        &serde_json::to_vec(&LastUse { began, origin: origin(&volume), tenure })?,
-    )?)
+    LastUse { began, origin: origin(&volume), tenure, renewals: renewals(&volume) }.save(&dir, name)
+}
+
+/// A device that is no activation may write under a grant that is left over, or as part of a service.
+pub(crate) fn forget_unless_activated(node_dir: &Path, name: &str) {
+    if Slot::at(name).record().is_none() {
+        let _is_no_disk_of_a_guest = fs::remove_file(file(node_dir, name));
+    }
+}
+
+/// The grant that an activation has just taken is no use yet, so a resume that fails can be repeated.
+pub(super) fn excuse_grant(admin: &Admin, node_dir: &Path, before: &VolumeView) -> Result<()> {
+    let name = &before.name;
+    match LastUse::read(node_dir, name).filter(|last| last.renewals == renewals(before)) {
+        Some(last) => LastUse { renewals: renewals(&look(admin, name)?.1), ..last }.save(node_dir, name),
+        None => Ok(()),
+    }
 }
 
 /// # Errors
 /// A disk may have changed since the memory was `saved`.
 pub fn check(admin: &Admin, disks: &[Disk], saved: SystemTime, deadline: Instant) -> Result<()> {
+    let dir = retry_until(deadline, || node_dir(admin))?;
     for name in writable(disks) {
         let volume = served(admin, name, deadline)?.1;
-        let last = fs::read(file(&node_dir(admin)?, name)).unwrap_or_default();
-        let why = match (serde_json::from_slice::<LastUse>(&last), &volume.tenure) {
-            (Ok(last), _) if last.began > saved => format!("this host has used {name}"),
-            (Ok(last), Some(now)) if Some(now.written) > last.tenure => {
+        let why = match (LastUse::read(&dir, name), &volume.tenure) {
+            (Some(last), _) if last.began > saved => format!("this host has used {name}"),
+            (Some(last), Some(now)) if Some(now.written) > last.tenure => {
                 format!("{} has had {name}", now.client.as_deref().unwrap_or("another host"))
             }
-            (Ok(last), Some(_)) if last.origin == origin(&volume) => continue,
+            (Some(last), Some(now)) if now.renewals != last.renewals => format!("{name} has been granted"),
+            (Some(last), Some(_)) if last.origin == origin(&volume) => continue,
             _ => format!("{name} may have changed"),
         };
         let all = Vec::from_iter(writable(disks).map(String::as_str)).join(" ");

@@ -185,9 +185,10 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
     let result = (|| {
         // A running guest changes nothing, not even in the middle of a migration.
         if !is_snapshot && !is_open {
-            let _a_full_disk_stops_no_guest =
-                config::load(&record.config).map(|node| Marks::of(&node.dir).set(export, &volume.id));
+            let dir = config::load(&record.config)?.dir;
+            let _a_full_disk_stops_no_guest = Marks::of(&dir).set(export, &volume.id);
             retry_until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
+            let _no_memory_is_resumed_then = last_use::excuse_grant(admin, &dir, &volume);
         }
         record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
         slot.start(&record)?;
@@ -295,12 +296,12 @@ fn release(admin: &Admin, export: &str) -> Result<()> {
     Ok(())
 }
 
-fn marks(admin: &Admin) -> Result<Marks> {
+fn marks(admin: &Admin) -> Result<Marks, Refusal> {
     node_dir(admin).map(|dir| Marks::of(&dir))
 }
 
-fn node_dir(admin: &Admin) -> Result<PathBuf> {
-    Ok(config::load(&admin.ask(&ConfigFile {})?)?.dir)
+fn node_dir(admin: &Admin) -> Result<PathBuf, Refusal> {
+    Ok(config::load(&admin.ask(&ConfigFile {})?).map_err(Refusal::failed)?.dir)
 }
 
 /// Gives a grant back whose activation has ended while the node was down, or with the machine.

@@ -840,7 +840,9 @@ mod tests {
 
     #[test]
     fn a_tenure_is_told_of_only_where_all_nodes_know_tenures() {
-        for present in [None, Some(Tenure { number: 4, client: None, written: 4, lent: None })] {
+        for present in
+            [None, Some(Tenure { number: 4, client: None, written: 4, lent: None, renewals: None })]
+        {
             let record = VolumeRecord { tenure: present, ..record() };
             let op = attach_op(&record, "a", record.primary.unwrap(), Some(4), true);
             let ClusterOp::Attach { tenure, writes, .. } = op else { panic!("another command") };

@@ -30,6 +30,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, volume: VolumeId,
     if let GrantOp::Give { to: host, .. } | GrantOp::Also(host) | GrantOp::Read(host) = &op {
         check_grantable(state, &record, host)?;
     }
+    let was_barred = bars_last_writer(&record);
     match op {
         GrantOp::Give { to, from } => give(&mut record, index, to, from)?,
         GrantOp::Also(host) => also(&mut record, host)?,
@@ -55,9 +56,21 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, volume: VolumeId,
         }
         GrantOp::Off => record.grants = None,
     }
+    if was_barred
+        && !bars_last_writer(&record)
+        && let Some(tenure) = &mut record.tenure
+    {
+        tenure.renewals = Some(tenure.renewals.unwrap_or(0).saturating_add(1));
+    }
     let epoch = record.epoch;
     state.volumes.insert(volume, record);
     Ok(Some(epoch))
+}
+
+/// True if the host of the present tenure may not write.
+fn bars_last_writer(record: &VolumeRecord) -> bool {
+    let host = record.tenure.as_ref().and_then(|tenure| tenure.client.as_ref());
+    host.zip(record.grants.as_ref()).is_some_and(|(host, grants)| !grants.writers.contains(host))
 }
 
 const RELEASE_FIRST: &str = "first end a grant with --release HOST";

@@ -129,7 +129,8 @@ impl VolumeRecord {
         if let Some(pair) = self.pair().filter(|pair| pair.iter().any(|it| it == host)) {
             let client = pair[usize::from(pair[0] == host)].clone();
             if let Some((number, tenure)) = self.lent_tenure(&client).zip(self.tenure.as_mut()) {
-                *tenure = Tenure { number, client: Some(client.clone()), written: number, lent: None };
+                *tenure =
+                    Tenure { number, client: Some(client.clone()), written: number, lent: None, ..*tenure };
             }
             self.attached = Some(Attachment { client, index });
         }

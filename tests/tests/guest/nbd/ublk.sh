@@ -137,6 +137,14 @@ guests() {
     blkrepl volume grant vm --release n1 >&2
     within 30 no_process $guest
     blkrepl volume deactivate vm@old >&2
+    # A device that is mapped by hand may write, so no saved memory fits any more.
+    blkrepl volume activate vm >&2
+    blkrepl volume deactivate vm >&2
+    blkrepl volume grant vm --off >&2
+    [ -e $home/n1/last-use/vm ]
+    volume=vm keep --config $home/n1/node.toml --via ublk
+    [ ! -e $home/n1/last-use/vm ]
+    volume=vm unmap >&2
 }
 
 cluster 64M

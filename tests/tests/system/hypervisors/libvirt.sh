@@ -71,7 +71,18 @@ old_memory() {
     n2 virsh restore "$DIR/new"
     moves n2 n1
     n1 virsh save counter "$DIR/new"
+    # A resume that has failed is no use of the disks.
+    mv "$DIR"/ballast{,.away}
+    fails ballast n1 virsh restore "$DIR/new"
+    mv "$DIR"/ballast{.away,}
     n1 virsh restore "$DIR/new" --bypass-cache
+    runs_on n1 n2
+    # With a grant, any program of this host can write.
+    n1 virsh managedsave counter
+    writers vm-data
+    for verb in --to --release; do n1 blkrepl volume grant vm-data $verb n1; done
+    fails 'vm-data has been granted since' n1 virsh start counter
+    n1 virsh start counter --force-boot
     runs_on n1 n2
 }
 

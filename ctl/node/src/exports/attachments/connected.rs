@@ -607,7 +607,13 @@ mod tests {
     fn a_client_session_connects_anew_when_a_tenure_begins_without_it() {
         let now = Instant::now();
         let tenure = |number, client: Option<&str>| {
-            Some(Tenure { number, client: client.map(Into::into), written: number, lent: None })
+            Some(Tenure {
+                number,
+                client: client.map(Into::into),
+                written: number,
+                lent: None,
+                renewals: None,
+            })
         };
         let alone = VolumeRecord { tenure: tenure(4, Some("a")), ..held_by(Some("a")) };
         let shared = VolumeRecord { shared: true, tenure: tenure(5, None), ..record() };
@@ -650,7 +656,13 @@ mod tests {
         t.add(ClientKey(2), ClientConnection::new("a".into(), None, true));
         assert_eq!(t.follow(Some(&before), me(), now), []);
         let counted = VolumeRecord {
-            tenure: Some(Tenure { number: 1, client: Some("a".into()), written: 1, lent: None }),
+            tenure: Some(Tenure {
+                number: 1,
+                client: Some("a".into()),
+                written: 1,
+                lent: None,
+                renewals: None,
+            }),
             ..before
         };
         let later = now + ATTACHMENT_GRACE;
@@ -707,8 +719,13 @@ mod tests {
     #[test]
     fn who_belongs_to_the_present_tenure_is_the_client_whose_it_is() {
         let name = |tenure, client: Option<&str>| {
-            let present =
-                Some(Tenure { number: 5, client: client.map(str::to_owned), written: 5, lent: None });
+            let present = Some(Tenure {
+                number: 5,
+                client: client.map(str::to_owned),
+                written: 5,
+                lent: None,
+                renewals: None,
+            });
             let v = VolumeRecord { tenure: present, ..held_by(client) };
             Connected::default().name(&v, Some(7), tenure, "new".into())
         };

@@ -60,7 +60,8 @@ impl std::fmt::Debug for Hosts {
 }
 
 fn part_of(volume: &VolumeRecord) -> Record {
-    (volume.grants.clone(), volume.holder().map(Into::into), volume.tenure.clone())
+    let tenure = volume.tenure.clone().map(|tenure| Tenure { renewals: None, ..tenure });
+    (volume.grants.clone(), volume.holder().map(Into::into), tenure)
 }
 
 impl Hosts {
