@@ -32,10 +32,13 @@ impl Holder {
 
     /// Returns the holder's answer; the outer error says that there is none.
     pub(super) fn order(&self, order: Order, fds: &[BorrowedFd<'_>]) -> io::Result<io::Result<()>> {
-        order.give(&self.0, fds, SILENCE_TIMEOUT).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => self.kill("hangs"),
-            _ => error,
-        })
+        match order.give(&self.0, fds, SILENCE_TIMEOUT) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(self.kill("hangs")),
+            Ok(Err(error)) if error.raw_os_error() == Some(libc::ENOTRECOVERABLE) => {
+                Ok(Err(self.kill("cannot map its queue")))
+            }
+            answer => answer,
+        }
     }
 
     /// Kills the holder's process, and returns an error that says so.

@@ -79,7 +79,8 @@ impl Tags {
     /// Makes the calling thread the holder.
     ///
     /// Linux 6.12 cannot recover a queue whose holder was killed between two of its first fetches, or between the
-    /// mapping and those fetches. So they go first, in one system call.
+    /// mapping and those fetches. So they go first, in one system call. After a later
+    /// failure, the thread has the queue but cannot serve it, which `NOTRECOVERABLE` says.
     pub(super) fn adopt(mut io: Io, index: u32, file: OwnedFd) -> Result<Self, Errno> {
         if io.submit()? < DEPTH.into() {
             return Err(Errno::NOSPC);
@@ -92,7 +93,7 @@ impl Tags {
         let table = unsafe {
             rustix::mm::mmap(null_mut(), DESCRIPTORS_LEN, ProtFlags::READ, MapFlags::SHARED, &tags.file, 0)
         };
-        tags.descriptors = table?.cast();
+        tags.descriptors = table.map_err(|_| Errno::NOTRECOVERABLE)?.cast();
         Ok(tags)
     }
 

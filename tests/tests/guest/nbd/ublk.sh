@@ -54,6 +54,24 @@ all_tags_taken() {
     unmap >&2
 }
 
+# The kernel has given the queue to the node before its mapping fails.
+no_memory_for_the_queue() {
+    local name
+    map --only-relay
+    start_counting
+    lose_keeper
+    name=$(primary_of n3)
+    strace --trace-path "${device/ublkb/ublkc}" --inject mmap:error=ENOMEM -fp "$(node_pid "$name")" 2>/tmp/strace &
+    within 20 grep attached /tmp/strace
+    map
+    within 30 grep 'cannot map its queue, so it is killed' /root/map.log
+    route keeper
+    counts
+    start_node "$name"
+    end_counting
+    unmap >&2
+}
+
 removal_beside_a_hung_node() {
     local name writer
     map
@@ -148,7 +166,8 @@ guests() {
 }
 
 cluster 64M
-for case in routes all_tags_taken removal_beside_a_hung_node kills_at_birth names_and_partitions grows guests; do
+for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
+    names_and_partitions grows guests; do
     begun=$SECONDS
     settled
     $case
