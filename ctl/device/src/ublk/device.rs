@@ -28,8 +28,10 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
 const TUNE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a holder dies with all tags, Linux 6.12 notices that only after `io_timeout`. The replicas' disks have schedulers
 /// of their own. The kernel does not read the partition table of this device.
-const TUNE: &str = r#"cd "/sys/block/$0/queue" && echo 500 >io_timeout && echo none >scheduler && partx --add "/dev/$0"
-    : >"$1/tuned""#;
+const TUNE: &str = r#"cd "/sys/block/$0/queue" && echo 500 >io_timeout && echo none >scheduler
+    failed=$?
+    partx --add "/dev/$0"
+    [ $failed = 0 ] && : >"$1/tuned""#;
 
 /// A connection that is the queue's route.
 struct Served {
@@ -177,9 +179,15 @@ impl UblkDevice {
                 .arg(&self.entry.dir)
                 .stdout(std::process::Stdio::null())
                 .stderr(std::process::Stdio::null());
-            let _goes_on_alone = child::run(&mut tune, child::OnGivingUp::Leave, |age| {
+            let ended = child::run(&mut tune, child::OnGivingUp::Leave, |age| {
                 child::check_timeout("sh", age, TUNE_TIMEOUT)
             });
+            if ended.is_ok_and(|status| !status.success()) {
+                tracing::warn!(
+                    "/sys/block/{}/queue is not set up, so a failover may take 30 s. Is /sys read-only?",
+                    self.id
+                );
+            }
         }
         Ok(())
     }

@@ -125,6 +125,17 @@ names_and_partitions() {
     unmap >&2
 }
 
+read_only_sysfs() {
+    mount -o remount,bind,ro /sys
+    map
+    grep 'Is /sys read-only' /root/map.log >&2
+    mount -o remount,bind,rw /sys
+    lose_keeper
+    map
+    within 20 grep -x 500 "/sys/block/${device#/dev/}/queue/io_timeout"
+    unmap >&2
+}
+
 grows() {
     map
     blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
@@ -167,7 +178,7 @@ guests() {
 
 cluster 64M
 for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
-    names_and_partitions grows guests; do
+    names_and_partitions read_only_sysfs grows guests; do
     begun=$SECONDS
     settled
     $case
