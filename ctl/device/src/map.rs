@@ -41,6 +41,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
     let (seeds, access) = cluster(args)?;
     // A process that serves a block device must not wait for memory that only writes to that device would free.
     memory::hold_for_block_io();
+    blkrepl_host::mounts::unmount_last();
     let dir = Path::new(RUN_DIR);
     let _lock = record::lock(dir, &args.volume)?;
     let interrupt = Interrupt::install().context("cannot handle signals")?;

@@ -159,6 +159,15 @@ pub fn swaps() -> Vec<PathBuf> {
     paths.map(|path| unescape(path).into()).collect()
 }
 
+/// Makes this process's mount namespace outlast its other files.
+///
+/// The last process of a namespace unmounts its file systems as it ends, before the kernel releases its sockets, locks
+/// and ublk queues. If that process has served one of these file systems, the unmount waits for a successor that those
+/// files keep out. An open namespace is freed only after the files.
+pub fn unmount_last() {
+    let _has_no_procfs = fs::File::open("/proc/self/ns/mnt").map(std::mem::forget);
+}
+
 /// The name of a process.
 pub fn name_of(process: &Path) -> String {
     system_text::read(process.join("comm")).unwrap_or_default().trim().to_owned()

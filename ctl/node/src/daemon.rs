@@ -70,6 +70,7 @@ pub fn run(config: LiveConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     // Lock the memory and set the I/O flusher flag, so that this process does not wait for I/O to a volume that is
     // mapped on this machine. That could deadlock: such I/O proceeds only while a quorum of nodes keeps running.
     memory::hold_for_block_io();
+    blkrepl_host::mounts::unmount_last();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)

@@ -136,6 +136,38 @@ read_only_sysfs() {
     unmap >&2
 }
 
+# The holder is the last process of a container that has the device mounted, so it writes back while it ends.
+last_of_its_namespace() {
+    local name holder
+    leave_note() { nsenter --mount --target "$1" sh -ec "mount $device /mnt; echo $2 >>/mnt/notes"; }
+    map --only-relay
+    mkfs.ext4 -qF "$device"
+    lose_keeper
+    unshare --mount blkrepl map $volume --only-relay --config $home/n1/node.toml &>/root/map.log &
+    holder=$!
+    within 20 is_mapped
+    leave_note $holder keeper
+    kill -KILL $holder
+    map --only-relay
+    within 30 no_process $holder
+    lose_keeper
+
+    name=$(other "$(primary_of n3)")
+    kill -KILL "$(node_pid "$name")"
+    unshare --mount blkrepl serve --config "$home/$name/node.toml" &>>"/root/$name.log" &
+    holder=$!
+    within 40 blkrepl move $volume --to "$name"
+    settled
+    map
+    route direct
+    leave_note $holder node
+    kill -KILL $(pgrep --parent $holder) $holder
+    within 40 no_process $holder
+    start_node "$name"
+    within 20 eval "debugfs -R 'cat notes' $device | xargs | grep -x 'keeper node'"
+    unmap >&2
+}
+
 grows() {
     map
     blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
@@ -178,7 +210,7 @@ guests() {
 
 cluster 64M
 for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
-    names_and_partitions read_only_sysfs grows guests; do
+    names_and_partitions read_only_sysfs last_of_its_namespace grows guests; do
     begun=$SECONDS
     settled
     $case
