@@ -119,6 +119,9 @@ pub(crate) fn finish(file: File, path: &Path) -> Result<OpenFile, OpenError> {
         tracing::warn!(file = %path.display(), %error, "cannot keep other users from reading this replica");
     }
     let fd = OwnedFd::from(file);
+    // Otherwise each read checks the time of access, and a read after a write updates it.
+    let _is_not_the_owner =
+        rustix::fs::fcntl_getfl(&fd).and_then(|flags| rustix::fs::fcntl_setfl(&fd, flags | OFlags::NOATIME));
     let direct = try_direct(&fd).map_err(failed("switching to O_DIRECT", path))?;
     if !direct {
         tracing::warn!(

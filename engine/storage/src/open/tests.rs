@@ -196,6 +196,12 @@ fn o_direct_is_used_where_the_file_system_takes_it() {
 }
 
 #[test]
+fn a_read_keeps_no_time_of_access() {
+    let files = reopen(&made()).unwrap().files;
+    assert!(rustix::fs::fcntl_getfl(&files.data.fd).unwrap().contains(rustix::fs::OFlags::NOATIME));
+}
+
+#[test]
 fn a_file_that_refuses_o_direct_is_used_without_it() {
     let fd = OwnedFd::from(File::open("/proc/self/status").unwrap());
     assert!(!file::try_direct(&fd).unwrap());
