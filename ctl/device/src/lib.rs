@@ -45,7 +45,7 @@ mod unmap;
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
 pub use linux::wait_for_udev;
 pub use map::map;
-pub use mapped::{MappedView, mapped, table, volume_of};
+pub use mapped::{MappedView, keeperless, mapped, table, volume_of};
 pub use nbd::kernel::check_kernel;
 pub use nbd::kernel_tls;
 pub use thaw::thaw;

@@ -8,7 +8,7 @@ use blkrepl_api::table;
 use blkrepl_host::mounts;
 use serde::Serialize;
 
-use crate::device::{self, Mapped};
+use crate::device::{self, DeviceIdentity, Mapped};
 use crate::nbd::kernel_tls;
 use crate::record::{self, RUN_DIR};
 
@@ -51,6 +51,17 @@ pub fn mapped() -> Result<Vec<MappedView>> {
         volume: mapped.identity.volume,
     };
     Ok(device::all()?.into_iter().map(view).collect())
+}
+
+/// The devices whose keeper has ended. It is cheap while there is none.
+pub fn keeperless() -> Vec<DeviceIdentity> {
+    let dir = Path::new(RUN_DIR);
+    let volumes = Vec::from_iter(record::abandoned(dir));
+    if volumes.is_empty() {
+        return Vec::new();
+    }
+    let all = device::all().unwrap_or_default().into_iter().map(|mapped| mapped.identity);
+    all.filter(|it| volumes.contains(&it.volume) && !record::has_ended(dir, it)).collect()
 }
 
 fn with_xfs_warning(mut record: record::KeeperRecord, mapped: &Mapped) -> record::KeeperRecord {

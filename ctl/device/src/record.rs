@@ -346,6 +346,13 @@ fn owner(address: &SocketAddr) -> Option<(u32, u32)> {
     blkrepl_reactor::ublk::peer(&UnixStream::connect_addr(address).ok()?)
 }
 
+/// The volumes and snapshots whose keeper has ended without an unmap.
+pub(crate) fn abandoned(dir: &Path) -> impl Iterator<Item = String> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let volumes = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".json")?.to_owned()));
+    volumes.filter(|volume| node_dir::is_abandoned(dir, &lock_of(volume)))
+}
+
 /// The process id of the volume's keeper, if one is running.
 pub(crate) fn keeper(dir: &Path, volume: &str) -> Option<u32> {
     node_dir::holder(dir, &lock_of(volume))

@@ -108,6 +108,11 @@ pub fn holder(dir: &Path, name: &str) -> Option<u32> {
     }
 }
 
+/// True if the lock file exists, and no process of any PID namespace holds it.
+pub fn is_abandoned(dir: &Path, name: &str) -> bool {
+    File::open(dir.join(name)).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok())
+}
+
 fn read_pid(file: &mut File) -> Option<u32> {
     let mut text = String::new();
     file.rewind().ok()?;

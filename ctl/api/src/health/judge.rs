@@ -177,6 +177,12 @@ impl Judge<'_> {
                 format!("a flush of the cluster state of {name} takes {ms} ms, which slows a failover");
             self.add(K::SlowStore, name, text, "give its `dir` a faster disk");
         }
+        if !node.keeperless.is_empty() {
+            let volumes = listed(&node.keeperless);
+            let text =
+                format!("{name} maps {volumes} without a keeper, so I/O has stopped, or stops at a failover");
+            self.add(K::NoKeeper, name, text, "start `blkrepl map` again there; you need not unmount");
+        }
         if node.lacks_sentry {
             let text = format!(
                 "{name} has no sentry, so a failover after a crash of its process waits for the lease"

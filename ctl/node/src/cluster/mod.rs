@@ -12,7 +12,7 @@ pub(crate) mod rpc;
 mod submit;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use blkrepl_cluster::service::lease_end;
@@ -36,6 +36,8 @@ pub(crate) struct Cluster {
     pub paths: Paths,
     /// The sentry ends again and again, or cannot be started.
     pub lacks_sentry: AtomicBool,
+    /// The volumes and snapshots whose devices on this machine have no keeper.
+    pub keeperless: Mutex<Vec<String>>,
     stopping: AtomicBool,
     last_probe: quorum::LastProbe,
     /// Answers the calls to this node. Weak, because the responder holds the cluster.
@@ -54,6 +56,7 @@ impl Cluster {
             control,
             paths,
             lacks_sentry: AtomicBool::new(false),
+            keeperless: Mutex::default(),
             stopping: AtomicBool::new(false),
             last_probe: quorum::LastProbe::default(),
             responder: OnceLock::new(),

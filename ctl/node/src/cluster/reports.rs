@@ -103,6 +103,9 @@ pub(crate) struct OwnReplicas {
     /// The node's sentry ends again and again, or cannot be started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_sentry: bool,
+    /// The volumes and snapshots whose devices on the node's machine have no keeper.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keeperless: Vec<String>,
 }
 
 /// What a node knows of the link of a mirror. It is lost when the node stops.

@@ -1,4 +1,4 @@
-//! The devices that are mapped on this machine. The cluster knows nothing of their state.
+//! The devices that are mapped on this machine. It needs no node.
 
 use super::{Findings, Subject};
 

@@ -21,7 +21,10 @@ routes() {
     works direct
     lose_keeper
     counts
+    warns() { [[ $(blkrepl health) == *"maps $volume without a keeper"* ]]; }
+    within 30 warns
     map
+    within 30 eval '! warns'
     move
     works node
     move

@@ -100,6 +100,12 @@ impl Gathered<'_> {
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
             lacks_sentry: self.state.level >= FindingKind::NoSentry.level()
                 && self.answers.get(&n.id).is_some_and(|a| a.lacks_sentry),
+            keeperless: self
+                .answers
+                .get(&n.id)
+                .filter(|_| self.state.level >= FindingKind::NoKeeper.level())
+                .map(|a| a.keeperless.clone())
+                .unwrap_or_default(),
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }
     }

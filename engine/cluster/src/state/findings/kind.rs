@@ -107,6 +107,7 @@ finding_kinds! {
     ServiceInOneZone = "service_in_one_zone", Warn, Service, Risk, "service in one zone";
     NoZone = "no_zone", Warn, Node, Risk, "no zone";
     HostSilent = "host_silent", Warn, Volume, Fact, "writer silent";
+    NoKeeper = "no_keeper", Warn, Node, Fact, "no keeper";
     TwoWriters = "two_writers", Warn, Volume, Fact, "two writers";
     ClientCertificate = "client_certificate", Warn, Cluster, Risk, "client certificate ends";
     MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
@@ -203,6 +204,7 @@ impl FindingKind {
                 | Self::Relocating
                 | Self::HostSilent
                 | Self::TwoWriters
+                | Self::NoKeeper
                 | Self::ClientCertificate
         ) {
             return Level::FLEET;
