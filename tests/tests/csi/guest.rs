@@ -1,11 +1,11 @@
-//! Kubernetes in a guest: the image as it is shipped, pods on a real /dev/nbdX, and a pool in LVM.
+//! Kubernetes in a guest: the image as it is shipped, pods on a real device, and a pool in LVM.
 
 use anyhow::{Context, Result};
 use blkrepl_tests::binary::workspace;
 use blkrepl_tests::kubernetes::{self, LIMIT, claim, make_images, pod};
 use blkrepl_tests::proc::which;
 use blkrepl_tests::report::skipped;
-use blkrepl_tests::vm::{self, DiskKind, Kind, Vm, VmOptions};
+use blkrepl_tests::vm::{self, DiskKind, Vm, VmOptions, Way};
 use serde_json::json;
 
 const PROGRAMS: &str = "etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl helm containerd \
@@ -13,12 +13,21 @@ const PROGRAMS: &str = "etcd kube-apiserver kube-controller-manager kube-schedul
 
 #[test]
 fn a_pod_on_a_real_device_outlives_an_upgrade_and_grows() -> Result<()> {
-    if let Some(reason) = kubernetes::unavailable().or_else(|| vm::unavailable(Kind::Uml)) {
-        skipped("kubernetes_guest", &reason);
+    run(Way::Nbd)
+}
+
+#[test]
+fn a_pod_does_the_same_via_ublk() -> Result<()> {
+    run(Way::NewestUblk)
+}
+
+fn run(way: Way) -> Result<()> {
+    if let Some(reason) = kubernetes::unavailable().or_else(|| vm::unavailable(way.kind())) {
+        skipped(&way.name("kubernetes_guest"), &reason);
         return Ok(());
     }
     let disks = vec![(512 << 20, DiskKind::File)];
-    let mut vm = Vm::new(VmOptions { memory_mib: 4096, disks, ..VmOptions::new(Kind::Uml) })?;
+    let mut vm = Vm::new(VmOptions { memory_mib: 4096, disks, cpus: 2, ..way.options()? })?;
     make_images(crate::DRIVER.as_ref(), &vm.share().join("images.tar"))?;
     for program in PROGRAMS.split(' ') {
         std::fs::copy(which(program).context(program)?, vm.share().join("bin").join(program))?;
@@ -34,5 +43,5 @@ fn a_pod_on_a_real_device_outlives_an_upgrade_and_grows() -> Result<()> {
         std::fs::write(vm.share().join(format!("{kind}.json")), object.to_string())?;
     }
     vm.boot()?;
-    vm.run_script(&format!("disk={}", vm.device(0)), include_str!("guest.sh"), LIMIT * 5).map(drop)
+    vm.run_script(&format!("disk={}", vm.device(0)), include_str!("guest.sh"), LIMIT * 10).map(drop)
 }

@@ -1,4 +1,4 @@
-# One machine, whose pod writes through the kernel's nbd. The agent loads that module itself.
+# One machine, whose pod writes through the kernel's nbd or ublk. The agent loads that module itself.
 export DIR=/root/k API=10.83.0.1 MODULES=/lib/modules
 mkdir -p $DIR/{logs,state}
 mount -t tmpfs state $DIR/state
@@ -22,6 +22,7 @@ kubectl get events -A --watch &>/root/events.log &
 
 chart() {
     helm upgrade --install blkrepl /host/chart -n blkrepl --create-namespace --wait \
+        --set storageClass.parameters.via=$VIA \
         --set 'image.tag=real,storage.pools[0].name=fast,storage.pools[0].volumeGroup=vg0' "$@"
 }
 chart
@@ -29,7 +30,7 @@ blkrepl cluster lease 10s
 kubectl create -f /host/PersistentVolumeClaim.json -f /host/Pod.json
 kubectl wait --for condition=Ready --timeout 3m pod/a
 device=$(kubectl exec a -- findmnt --noheadings --output SOURCE /data)
-[[ $device == /dev/nbd* && $(lvs vg0) == *blkrepl-pvc* ]] || die "the volume is on $device"
+[[ $device == /dev/$VIA* && $(lvs vg0) == *blkrepl-pvc* ]] || die "the volume is on $device"
 
 # Both pods of blkrepl are replaced, and the device stays.
 chart --set resources.node.requests.cpu=10m,resources.agent.requests.cpu=10m
@@ -41,5 +42,5 @@ kubectl exec a -- fallocate --length 80M /data/large
 [[ $(dmesg) != *'I/O error'* ]] || die "the kernel has met an error"
 
 kubectl delete pod/a pvc/a
-within 60 is_free "${device#/dev/}"
+if [ $VIA = nbd ]; then within 60 is_free "${device#/dev/}"; else within 60 test ! -e "$device"; fi
 within 60 slowly eval '[[ $(lvs vg0) != *blkrepl-pvc* ]]'
