@@ -10,6 +10,7 @@ use crate::run::{ConfirmArgs, Invocation};
 /// Delete a snapshot or bookmark.
 ///
 /// The volume and its other snapshots do not change. Clients that read the snapshot get I/O errors.
+/// The command is refused while a guest reads it.
 ///
 /// Deleting needs no free space, and works on a pinned snapshot too.
 #[derive(Debug, Args)]
