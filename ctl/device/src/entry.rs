@@ -34,6 +34,7 @@ impl Entry {
 
     pub(crate) fn write(&self, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
         durable::replace(&self.dir.join(file), content.as_ref())
+            .map_err(|error| io::Error::new(error.kind(), format!("{DIR}: {error}")))
     }
 
     /// Replaces the entry of an earlier device.
@@ -77,11 +78,13 @@ impl Entry {
         self.dir.join("holder")
     }
 
-    /// Saves the directory and the arguments of this keeper.
-    pub(crate) fn save_command(&self) -> io::Result<()> {
+    /// Saves the directory and the arguments of this keeper. A full /run must not stop a keeper.
+    pub(crate) fn save_command(&self) {
         let dir = std::env::current_dir().unwrap_or_else(|_| "/".into());
         let words = [dir.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
-        self.write("command", Vec::from_iter(words.map(OsString::into_vec)).join(&0))
+        if let Err(error) = self.write("command", Vec::from_iter(words.map(OsString::into_vec)).join(&0)) {
+            tracing::warn!("the device may have no keeper at a shutdown: {error}");
+        }
     }
 
     pub(crate) fn command(&self) -> io::Result<(OsString, Vec<OsString>)> {

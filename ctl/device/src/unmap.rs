@@ -40,6 +40,7 @@ fn unknown(args: &UnmapArgs) -> Result<Option<Unmapped>> {
         return Ok(None);
     }
     Ok(ublk::remove_unknown(&args.what, args.force)?
+        .inspect(|_| record::forget(Path::new(RUN_DIR), &args.what))
         .map(|index| Unmapped::new(args.what.clone(), DeviceId::ublk(index))))
 }
 

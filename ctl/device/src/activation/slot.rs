@@ -101,7 +101,8 @@ impl Slot {
 
     pub(super) fn save(&self, record: &Record) -> Result<()> {
         fs::create_dir_all(&self.dir)?;
-        Ok(durable::replace(&self.dir.join(RECORD), &serde_json::to_vec(record)?)?)
+        durable::replace(&self.dir.join(RECORD), &serde_json::to_vec(record)?)
+            .with_context(|| format!("cannot write to {RUN_DIR}"))
     }
 
     pub(super) fn connection(&self) -> Option<KeeperRecord> {

@@ -10,6 +10,7 @@ use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use blkrepl_host::ublk::stamp;
 use blkrepl_host::{child, tool};
 use blkrepl_nbd::device::RELAY;
 use blkrepl_nbd::proto::{NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_TRIM};
@@ -44,6 +45,8 @@ pub(crate) struct UblkDevice {
     control: Control,
     pub id: DeviceId,
     entry: Entry,
+    /// Tells this device from a later one with its index.
+    stamp: String,
     identity: DeviceIdentity,
     can_grow: bool,
     /// No node is offered the queue.
@@ -98,8 +101,9 @@ impl UblkDevice {
         only_relays: bool,
     ) -> io::Result<Self> {
         let (id, entry, can_grow) = (DeviceId::ublk(index), Entry::of(index), control.info(index)?.can_grow);
-        entry.save_command()?;
-        Ok(Self { control, id, entry, identity, can_grow, only_relays, thread: None, served: None })
+        let stamp = stamp(index)?;
+        entry.save_command();
+        Ok(Self { control, id, entry, stamp, identity, can_grow, only_relays, thread: None, served: None })
     }
 
     fn start_thread(&mut self) -> io::Result<Holder> {
@@ -126,6 +130,7 @@ impl UblkDevice {
                 Err(_) if begun.elapsed() < RELEASE_TIMEOUT && self.is_there()? => {
                     std::thread::sleep(RELEASE_INTERVAL.max(begun.elapsed() / 10))
                 }
+                Err(_) if !self.entry.socket().exists() => return Err(Holder::kill_unreachable(index)),
                 Err(_) => {
                     return Err(io::Error::other(
                         "the process that served the device before has not ended yet",
@@ -199,6 +204,14 @@ impl FrontEnd for UblkDevice {
     }
 
     fn is_there(&self) -> io::Result<bool> {
+        if front_end::is_there(self.id, &self.identity)? {
+            return Ok(true);
+        }
+        if self.entry.identity().is_err() && stamp(self.id.index).is_ok_and(|now| now == self.stamp) {
+            tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
+            self.entry.create(&self.identity.to_string(), mark_of(&self.identity.volume))?;
+            self.entry.save_command();
+        }
         front_end::is_there(self.id, &self.identity)
     }
 

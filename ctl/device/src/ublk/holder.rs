@@ -3,8 +3,10 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blkrepl_host::mounts::{descriptors, processes};
 use blkrepl_host::node_dir;
 use blkrepl_host::random::random_id;
 use blkrepl_reactor::ublk::{Order, QueueOffer, peer};
@@ -43,12 +45,24 @@ impl Holder {
 
     /// Kills the holder's process, and returns an error that says so.
     pub(super) fn kill(&self, why: &str) -> io::Error {
-        let pid = peer(&self.0).map(|(pid, _)| pid).filter(|pid| *pid > 1 && *pid != std::process::id());
-        let text = match pid.filter(|pid| node_dir::signal(*pid, Signal::KILL)) {
-            Some(pid) => format!("process {pid} serves the device and {why}, so it is killed"),
-            None => format!("the process that serves the device {why}; kill this machine's node"),
-        };
-        tracing::warn!("{text}");
-        io::Error::other(text)
+        kill(peer(&self.0).map(|(pid, _)| pid), why)
     }
+
+    /// The same for a holder whose socket is lost, or lies in another /run.
+    pub(super) fn kill_unreachable(index: u32) -> io::Error {
+        let queue = PathBuf::from(format!("/dev/ublkc{index}"));
+        let has_queue =
+            |process: &Path| descriptors(process).any(|(fd, _)| fd.read_link().is_ok_and(|it| it == queue));
+        kill(processes().find(|(_, process)| has_queue(process)).map(|(pid, _)| pid), "cannot be reached")
+    }
+}
+
+fn kill(pid: Option<u32>, why: &str) -> io::Error {
+    let pid = pid.filter(|pid| *pid > 1 && *pid != std::process::id());
+    let text = match pid.filter(|pid| node_dir::signal(*pid, Signal::KILL)) {
+        Some(pid) => format!("process {pid} serves the device and {why}, so it is killed"),
+        None => format!("the process that serves the device {why}; kill this machine's node"),
+    };
+    tracing::warn!("{text}");
+    io::Error::other(text)
 }

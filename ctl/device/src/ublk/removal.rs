@@ -35,6 +35,9 @@ pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Res
         // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
         thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
         if is_stuck || control.stop(index, STOP_TIMEOUT).is_err() {
+            if Holder::of(index).is_none() {
+                Holder::kill_unreachable(index);
+            }
             silent_holder().map(|holder| holder.kill("hangs"));
             control.stop(index, SILENCE_TIMEOUT * 3)?;
         }

@@ -116,6 +116,6 @@ on_ways!(a_host_that_is_cut_off_lands_no_late_write, [nbd, ublk], |way| {
 
 on_ways!(a_queue_goes_where_it_is_served_and_leaves_nothing, [ublk, newest_ublk], |way| {
     let text = concat!(include_str!("../tls/common.sh"), include_str!("ublk.sh"));
-    let script = Script { cpus: 2, limit: LIMIT * 2, ..Script::new(way, "queue", "", text) };
+    let script = Script { cpus: 2, limit: LIMIT * 3, ..Script::new(way, "queue", "", text) };
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 });

@@ -171,6 +171,37 @@ last_of_its_namespace() {
     unmap >&2
 }
 
+# Without its entry, the node that has the queue takes no orders.
+run_is_lost_or_full() {
+    local name writer
+    map
+    route direct
+    start_counting
+    name=$(primary_of n3)
+    mount -t tmpfs -o size=64k lost /run/blkrepl/ublk
+    move
+    within 40 grep 'cannot be reached, so it is killed' /root/map.log
+    counts
+    start_node "$name"
+    refused 'No space' cp /dev/zero /run/blkrepl/ublk/full
+    lose_keeper
+    map
+    end_counting
+    route direct
+
+    name=$(primary_of n3)
+    lose_keeper
+    move
+    dd if=/dev/zero of="$device" bs=4k count=1 oflag=direct 2>/tmp/dd &
+    writer=$!
+    within 10 awk '{ exit $2 < 1 }' "/sys/block/${device#/dev/}/inflight"
+    umount --lazy /run/blkrepl/ublk
+    rm -r /run/blkrepl/ublk
+    quick 30 blkrepl unmap $volume --force >&2
+    ! wait $writer || die "the write has succeeded"
+    start_node "$name"
+}
+
 grows() {
     map
     blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
@@ -213,7 +244,7 @@ guests() {
 
 cluster 64M
 for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
-    names_and_partitions read_only_sysfs last_of_its_namespace grows guests; do
+    names_and_partitions read_only_sysfs last_of_its_namespace run_is_lost_or_full grows guests; do
     begun=$SECONDS
     settled
     $case
