@@ -50,6 +50,8 @@ impl Clients {
         self.idle_check = now.after(idle_max / 4);
         self.select(|c| {
             matches!(c.state, ConnectionState::Header)
+                // A ublk device is no forgotten connection, and may have no keeper to make another.
+                && c.lane().is_none()
                 && c.unanswered == 0
                 && c.active_at.after(idle_max) <= now
         })

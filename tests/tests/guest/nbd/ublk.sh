@@ -202,6 +202,23 @@ run_is_lost_or_full() {
     start_node "$name"
 }
 
+idle_timeout() {
+    local name
+    name=$(other "$(primary_of n3)")
+    kill -KILL "$(node_pid "$name")"
+    printf '[nbd]\nidle_timeout_s = 10\n' | cat "$home/$name/node.toml" - >"$home/$name/idle.toml"
+    blkrepl serve --config "$home/$name/idle.toml" &>>"/root/$name.log" &
+    within 40 blkrepl move $volume --to "$name"
+    settled
+    map
+    route direct
+    lose_keeper
+    sleep 15
+    quick 10 dd if="$device" of=/dev/null bs=4k count=1 iflag=direct status=none
+    map
+    unmap >&2
+}
+
 grows() {
     map
     blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
@@ -244,7 +261,7 @@ guests() {
 
 cluster 64M
 for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
-    names_and_partitions read_only_sysfs last_of_its_namespace run_is_lost_or_full grows guests; do
+    names_and_partitions read_only_sysfs last_of_its_namespace idle_timeout run_is_lost_or_full grows guests; do
     begun=$SECONDS
     settled
     $case
