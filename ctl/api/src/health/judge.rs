@@ -181,7 +181,9 @@ impl Judge<'_> {
             let volumes = listed(&node.keeperless);
             let text =
                 format!("{name} maps {volumes} without a keeper, so I/O has stopped, or stops at a failover");
-            self.add(K::NoKeeper, name, text, "start `blkrepl map` again there; you need not unmount");
+            let advice =
+                "there, repeat `blkrepl map`, or `blkrepl volume activate` for a guest; you need not unmount";
+            self.add(K::NoKeeper, name, text, advice);
         }
         if node.lacks_sentry {
             let text = format!(

@@ -216,7 +216,8 @@ impl Queues {
 
     fn obey(&mut self, index: u32, keeper: &Keeper, order: Order, fds: Vec<OwnedFd>) -> Result<(), Errno> {
         let (mut fds, serial) = (fds.into_iter(), self.next_serial());
-        let mut fd = || fds.next().ok_or(Errno::BADF);
+        // The kernel drops the descriptors for which this process has no room.
+        let mut fd = || fds.next().ok_or(Errno::MFILE);
         let Some(queue) = self.queues.get_mut(&index) else {
             return if order == Order::Adopt {
                 self.adopt(index, fd()?, fd()?, keeper.codec)
