@@ -610,6 +610,13 @@ impl Io {
             .push_front(entry.user_data(FETCH | u64::from(index) << 16 | u64::from(tag)));
     }
 
+    /// Keeps the mount namespace until all operations of the ring have ended. Otherwise the ring's thread may unmount
+    /// its own ublk device as it dies, while Linux 6.12 waits for that thread to cancel the operations.
+    pub(super) fn keep_mounts(&self) {
+        let _keeps_them_already = std::fs::File::open("/proc/self/ns/mnt")
+            .and_then(|mounts| self.ring.borrow().uring.submitter().register_files(&[mounts.as_raw_fd()]));
+    }
+
     /// Submits all operations of the ring without waiting. Returns how many more fit into the next system call.
     pub(super) fn submit(&mut self) -> rustix::io::Result<usize> {
         let mut ring = self.ring.borrow_mut();

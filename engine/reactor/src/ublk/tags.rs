@@ -82,6 +82,7 @@ impl Tags {
     /// mapping and those fetches. So they go first, in one system call. After a later
     /// failure, the thread has the queue but cannot serve it, which `NOTRECOVERABLE` says.
     pub(super) fn adopt(mut io: Io, index: u32, file: OwnedFd) -> Result<Self, Errno> {
+        io.keep_mounts();
         if io.submit()? < DEPTH.into() {
             return Err(Errno::NOSPC);
         }

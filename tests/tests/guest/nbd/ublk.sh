@@ -142,6 +142,7 @@ read_only_sysfs() {
 # The holder is the last process of a container that has the device mounted, so it writes back while it ends.
 last_of_its_namespace() {
     local name holder
+    is_unmounted() { no_process $holder && [ ! -e "/sys/fs/ext4/${device#/dev/}" ]; }
     leave_note() { nsenter --mount --target "$1" sh -ec "mount $device /mnt; echo $2 >>/mnt/notes"; }
     map --only-relay
     mkfs.ext4 -qF "$device"
@@ -152,7 +153,7 @@ last_of_its_namespace() {
     leave_note $holder keeper
     kill -KILL $holder
     map --only-relay
-    within 30 no_process $holder
+    within 30 is_unmounted
     lose_keeper
 
     name=$(other "$(primary_of n3)")
@@ -165,7 +166,7 @@ last_of_its_namespace() {
     route direct
     leave_note $holder node
     kill -KILL $(pgrep --parent $holder) $holder
-    within 40 no_process $holder
+    within 40 is_unmounted
     start_node "$name"
     within 20 eval "debugfs -R 'cat notes' $device | xargs | grep -x 'keeper node'"
     unmap >&2
