@@ -23,6 +23,11 @@ pub(crate) fn load_module(name: &str) {
     }
 }
 
+/// True while udev works on any device.
+pub(crate) fn is_udev_busy() -> bool {
+    Path::new("/run/udev/queue").exists()
+}
+
 /// Waits until udev is done with all devices. It creates the links of a new device, and reads a device again after a
 /// program has written to it.
 pub fn wait_for_udev() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use blkrepl_cluster::{NodeKind, Via};
-use blkrepl_host::config::{self, CONFIG_DEFAULT};
+use blkrepl_host::config::{self, CONFIG_DEFAULT, NodeConfig};
 use blkrepl_host::log::Throttle;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
@@ -38,7 +38,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// The volume cannot be mapped, or the device can no longer be watched.
 pub fn map(args: &MapArgs) -> Result<()> {
     device::check_export(&args.volume)?;
-    let (seeds, access) = cluster(args)?;
+    let node = node_config(args)?;
+    let (seeds, access) = cluster(args, node.as_ref())?;
     // A process that serves a block device must not wait for memory that only writes to that device would free.
     memory::hold_for_block_io();
     blkrepl_host::mounts::unmount_last();
@@ -75,9 +76,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
                 return Ok(());
             };
             recorder.only_reads(args.read_only);
-            if !args.read_only
-                && let Ok(node) = config::load(config_file(args))
-            {
+            if let Some(node) = node.filter(|_| !args.read_only) {
                 last_use::forget_unless_activated(&node.dir, &args.volume);
             }
             front = driver.create(args, parameters(args, session, &found)?, &found)?;
@@ -228,28 +227,38 @@ fn config_file(args: &MapArgs) -> &Path {
     args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT))
 }
 
-/// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.
-fn cluster(args: &MapArgs) -> Result<(Vec<ServerAddress>, NbdAccess)> {
-    if !args.nodes.is_empty() {
-        let access = args.tls_certificates.as_deref().map(NbdAccess::with_folder).transpose()?;
-        return Ok((args.nodes.clone(), access.unwrap_or_default()));
-    }
+/// The config of this machine's node. With `--node`, there need not be one.
+fn node_config(args: &MapArgs) -> Result<Option<NodeConfig>> {
     let file = config_file(args);
+    if !args.nodes.is_empty() {
+        return Ok(config::load(file).ok());
+    }
     if args.config.is_none() && !file.exists() {
         bail!(
             "no node of the cluster is known, since there is no {CONFIG_DEFAULT}. Name the NBD address of a node with \
              --node HOST:PORT, or the config of this machine's node with --config"
         );
     }
-    let config = config::load(file)?;
+    Ok(Some(config::load(file)?))
+}
+
+/// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.
+fn cluster(args: &MapArgs, node: Option<&NodeConfig>) -> Result<(Vec<ServerAddress>, NbdAccess)> {
+    let Some(config) = node.filter(|_| args.nodes.is_empty()) else {
+        let access = args.tls_certificates.as_deref().map(NbdAccess::with_folder).transpose()?;
+        return Ok((args.nodes.clone(), access.unwrap_or_default()));
+    };
     // The node of this machine first: its socket needs no network.
     let own = (config.kind == NodeKind::Data).then(|| ServerAddress::Unix(config.nbd_unix.clone()));
     let others = config.founders.iter().filter(|f| f.id != config.id).filter_map(|f| target_of(&f.nbd));
     let seeds: Vec<ServerAddress> = own.into_iter().chain(others).collect();
     if seeds.is_empty() {
-        bail!("{} names no NBD address of a node; give one with --node HOST:PORT", file.display());
+        bail!(
+            "{} names no NBD address of a node; give one with --node HOST:PORT",
+            config_file(args).display()
+        );
     }
-    Ok((seeds, NbdAccess::of_node(&config)))
+    Ok((seeds, NbdAccess::of_node(config)))
 }
 
 /// Connects for a new device, with a session id that contains the tenure; `None` if interrupted.

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::args::UnmapArgs;
 use crate::device::{self, DeviceId, Mapped};
-use crate::linux::wait_for_udev;
+use crate::linux::{is_udev_busy, wait_for_udev};
 use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR};
 use crate::shutdown::{self, ThisMachine, UnmountError};
@@ -56,7 +56,9 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
     let mut used = claim(mapped);
     if used.is_err() {
         // udev reads a device after a program has written to it. Its workers have that word in their names.
-        if users::openers(&mapped.tree(), &mounts::everywhere()).any(|(_, name)| name.contains("udev")) {
+        if is_udev_busy()
+            && users::openers(&mapped.tree(), &mounts::everywhere()).any(|(_, name)| name.contains("udev"))
+        {
             wait_for_udev();
         }
         used = claim(mapped);

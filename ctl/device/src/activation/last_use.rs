@@ -82,7 +82,7 @@ pub(crate) fn forget_unless_activated(node_dir: &Path, name: &str) {
     }
 }
 
-/// The grant that an activation has just taken is no use yet, so a resume that fails can be repeated.
+/// The grant that a starting domain has just taken is no use yet, so its saved memory outlasts a failed start.
 pub(super) fn excuse_grant(admin: &Admin, node_dir: &Path, before: &VolumeView) -> Result<()> {
     let name = &before.name;
     match LastUse::read(node_dir, name).filter(|last| last.renewals == renewals(before)) {

@@ -188,7 +188,9 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
             let dir = config::load(&record.config)?.dir;
             let _a_full_disk_stops_no_guest = Marks::of(&dir).set(export, &volume.id);
             retry_until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
-            let _no_memory_is_resumed_then = last_use::excuse_grant(admin, &dir, &volume);
+            if purpose.domain.is_some() && purpose.incoming.is_none() {
+                let _no_memory_is_resumed_then = last_use::excuse_grant(admin, &dir, &volume);
+            }
         }
         record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
         slot.start(&record)?;
