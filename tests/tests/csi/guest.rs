@@ -43,5 +43,7 @@ fn run(way: Way) -> Result<()> {
         std::fs::write(vm.share().join(format!("{kind}.json")), object.to_string())?;
     }
     vm.boot()?;
-    vm.run_script(&format!("disk={}", vm.device(0)), include_str!("guest.sh"), LIMIT * 10).map(drop)
+    // The machine of ublk is emulated.
+    let limit = LIMIT * if matches!(way, Way::Nbd) { 5 } else { 10 };
+    vm.run_script(&format!("disk={}", vm.device(0)), include_str!("guest.sh"), limit).map(drop)
 }

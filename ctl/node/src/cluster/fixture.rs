@@ -1,6 +1,6 @@
 //! A small cluster state and its reports, for unit tests.
 
-use blkrepl_cluster::{ClusterState, NodeAddrs, NodeKind, NodeRecord, StoreId, VolumeRecord};
+use blkrepl_cluster::{ClusterState, NodeAddrs, NodeKind, NodeRecord, StoreId, Tenure, VolumeRecord};
 use blkrepl_core::types::{
     ClusterId, ConfiguredReplica as CommittedReplica, Epoch, Geometry, Growth, Health, Incarnation,
     LineageId, LogIndex, Member, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaSlot, ReplicaState,
@@ -13,6 +13,11 @@ pub(crate) const VOLUME: VolumeId = VolumeId(1);
 
 pub(crate) fn member(node: u64) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation { boot: 1, nonce: node } }
+}
+
+/// A tenure in which its client has written.
+pub(crate) fn tenure(number: u64, client: Option<&str>) -> Tenure {
+    Tenure { number, client: client.map(Into::into), written: number, lent: None, renewals: None }
 }
 
 /// n1 and n2 hold replicas, n3 is the witness; n1 is primary.

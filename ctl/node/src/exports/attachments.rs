@@ -833,16 +833,12 @@ pub(crate) async fn end_left_of(attachments: &Arc<Attachments>, volume: VolumeId
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::Tenure;
-
     use super::*;
-    use crate::cluster::fixture::record;
+    use crate::cluster::fixture::{record, tenure};
 
     #[test]
     fn a_tenure_is_told_of_only_where_all_nodes_know_tenures() {
-        for present in
-            [None, Some(Tenure { number: 4, client: None, written: 4, lent: None, renewals: None })]
-        {
+        for present in [None, Some(tenure(4, None))] {
             let record = VolumeRecord { tenure: present, ..record() };
             let op = attach_op(&record, "a", record.primary.unwrap(), Some(4), true);
             let ClusterOp::Attach { tenure, writes, .. } = op else { panic!("another command") };

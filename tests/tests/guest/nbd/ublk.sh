@@ -3,6 +3,17 @@ export BLKREPL_ADMIN=$home/n3/admin.sock
 route() { within 40 mapping ".primary != null and .route == \"$1\""; }
 move() { settled && quick 30 blkrepl move $volume --to "$(other "$(primary_of n3)")" >&2; }
 no_device() { [ -z "$(ls /sys/class/ublk-char)" ] && [ "$(blkrepl mapped --json)" = '[]' ]; }
+# new_primary SETTINGS [WRAPPER...]: restarts the secondary with more settings, and makes it the primary. Sets $name, and
+# $holder to its process.
+new_primary() {
+    name=$(other "$(primary_of n3)")
+    kill -KILL "$(node_pid "$name")"
+    cat "$home/$name/node.toml" - <<<"$1" >"$home/$name/more.toml"
+    "${@:2}" blkrepl serve --config "$home/$name/more.toml" &>>"/root/$name.log" &
+    holder=$!
+    within 40 blkrepl move $volume --to "$name"
+    settled
+}
 works() {
     route "$1"
     counts
@@ -156,12 +167,7 @@ last_of_its_namespace() {
     within 30 is_unmounted
     lose_keeper
 
-    name=$(other "$(primary_of n3)")
-    kill -KILL "$(node_pid "$name")"
-    unshare --mount blkrepl serve --config "$home/$name/node.toml" &>>"/root/$name.log" &
-    holder=$!
-    within 40 blkrepl move $volume --to "$name"
-    settled
+    new_primary '' unshare --mount
     map
     route direct
     leave_note $holder node
@@ -204,13 +210,8 @@ run_is_lost_or_full() {
 }
 
 idle_timeout() {
-    local name
-    name=$(other "$(primary_of n3)")
-    kill -KILL "$(node_pid "$name")"
-    printf '[nbd]\nidle_timeout_s = 10\n' | cat "$home/$name/node.toml" - >"$home/$name/idle.toml"
-    blkrepl serve --config "$home/$name/idle.toml" &>>"/root/$name.log" &
-    within 40 blkrepl move $volume --to "$name"
-    settled
+    local name holder
+    new_primary $'[nbd]\nidle_timeout_s = 10'
     map
     route direct
     lose_keeper

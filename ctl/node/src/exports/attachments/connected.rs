@@ -429,10 +429,8 @@ fn reconnect_timeout(end: CloseReason, session: bool) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::Tenure;
-
     use super::*;
-    use crate::cluster::fixture::record;
+    use crate::cluster::fixture::{record, tenure};
 
     /// Builds a `Connected` with one writable connection for each pair of key and client.
     fn connected(connections: &[(u64, &str)]) -> Connected {
@@ -606,15 +604,7 @@ mod tests {
     #[test]
     fn a_client_session_connects_anew_when_a_tenure_begins_without_it() {
         let now = Instant::now();
-        let tenure = |number, client: Option<&str>| {
-            Some(Tenure {
-                number,
-                client: client.map(Into::into),
-                written: number,
-                lent: None,
-                renewals: None,
-            })
-        };
+        let tenure = |number, client| Some(tenure(number, client));
         let alone = VolumeRecord { tenure: tenure(4, Some("a")), ..held_by(Some("a")) };
         let shared = VolumeRecord { shared: true, tenure: tenure(5, None), ..record() };
         let exclusive = VolumeRecord { shared: false, ..shared.clone() };
@@ -655,16 +645,7 @@ mod tests {
         t.add(ClientKey(1), ClientConnection::new("a".into(), Some(7), true));
         t.add(ClientKey(2), ClientConnection::new("a".into(), None, true));
         assert_eq!(t.follow(Some(&before), me(), now), []);
-        let counted = VolumeRecord {
-            tenure: Some(Tenure {
-                number: 1,
-                client: Some("a".into()),
-                written: 1,
-                lent: None,
-                renewals: None,
-            }),
-            ..before
-        };
+        let counted = VolumeRecord { tenure: Some(tenure(1, Some("a"))), ..before };
         let later = now + ATTACHMENT_GRACE;
         assert_eq!(t.follow(Some(&counted), me(), later), [ClientKey(1)]);
         t.remove(ClientKey(1), CloseReason::Server, later);
@@ -718,16 +699,10 @@ mod tests {
     /// This also holds on a new primary, which has never seen the client's session.
     #[test]
     fn who_belongs_to_the_present_tenure_is_the_client_whose_it_is() {
-        let name = |tenure, client: Option<&str>| {
-            let present = Some(Tenure {
-                number: 5,
-                client: client.map(str::to_owned),
-                written: 5,
-                lent: None,
-                renewals: None,
-            });
+        let name = |mine, client: Option<&str>| {
+            let present = Some(tenure(5, client));
             let v = VolumeRecord { tenure: present, ..held_by(client) };
-            Connected::default().name(&v, Some(7), tenure, "new".into())
+            Connected::default().name(&v, Some(7), mine, "new".into())
         };
         assert_eq!(name(Some(5), Some("a")), "a");
         for (tenure, client) in [(Some(4), Some("a")), (None, Some("a")), (Some(5), None)] {

@@ -92,13 +92,12 @@ mod tests {
 
     use super::super::connected::{ClientConnection, Connected};
     use super::*;
-    use crate::cluster::fixture::record;
+    use crate::cluster::fixture::{record, tenure};
 
     #[test]
     fn the_host_of_a_pair_that_is_absent_for_a_served_minute_lapses() {
         let grants = Some(Grants { writers: vec!["a".into(), "b".into()], ..Grants::default() });
-        let tenure =
-            Some(Tenure { number: 1, client: Some("a".into()), written: 1, lent: Some(2), renewals: None });
+        let tenure = Some(Tenure { lent: Some(2), ..tenure(1, Some("a")) });
         let (record, begun) = (VolumeRecord { grants, tenure, ..record() }, Instant::now());
         for (present, absent) in [("a", "b"), ("b", "a"), ("c", "b")] {
             let mut connected = Connected::default();
