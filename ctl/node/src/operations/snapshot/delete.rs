@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, calls};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
-use crate::operations::volume::vacate::end_activations;
+use crate::operations::volume::readers::end_activations;
 
 /// Deletes a point in those of the volumes that have it, so that an interrupted command for a group can be repeated.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> Result<Done, Refusal> {

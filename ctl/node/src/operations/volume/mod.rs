@@ -1,5 +1,5 @@
-//! Operations on a volume, one file for each command. `removal`, `reservation`, `retry`, `sites`, `stored` and `ways`
-//! are steps that several commands share.
+//! Operations on a volume, one file for each command. `readers`, `removal`, `reservation`, `retry`, `sites`, `stored`
+//! and `ways` are steps that several commands share.
 
 pub(crate) mod adopt;
 pub(crate) mod batch;
@@ -11,6 +11,7 @@ pub(crate) mod grant;
 pub(crate) mod handover;
 mod placement;
 pub(crate) mod promote;
+pub(crate) mod readers;
 pub(crate) mod release;
 pub(crate) mod removal;
 pub(crate) mod rename;
