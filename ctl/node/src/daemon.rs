@@ -295,6 +295,7 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).note_writes());
     tasks.spawn(Arc::clone(volumes).record_writes());
     tasks.spawn(attachments::sweep(Arc::clone(attachments)));
+    tasks.spawn(attachments::note_pauses(Arc::clone(attachments)));
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));

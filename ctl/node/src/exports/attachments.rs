@@ -48,6 +48,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
+use crate::cluster::calls::payload::ReadingHosts;
 use crate::crowd;
 use crate::events::{EventLog, NewEvent};
 use crate::exports::client_host::applicant_name;
@@ -119,9 +120,14 @@ impl Attachments {
         clients.into_iter().map(str::to_owned).collect()
     }
 
-    /// The client hosts that read this snapshot of a volume on this node, or any of its snapshots.
-    pub(crate) fn snapshot_readers(&self, volume: VolumeId, only: Option<PointId>) -> BTreeSet<String> {
-        self.lock().get(&volume).map(|connected| connected.snapshot_readers(only)).unwrap_or_default()
+    /// Who reads a volume on this node, and who reads any of its snapshots or `only` one.
+    pub(crate) fn reading_hosts(&self, volume: VolumeId, only: Option<PointId>) -> ReadingHosts {
+        let is_served = self.volumes.serves(volume) == Some(true);
+        self.of(volume, |connected| ReadingHosts {
+            all: connected.clients().into_iter().map(str::to_owned).collect(),
+            of_snapshots: connected.snapshot_readers(only),
+            is_complete: is_served && connected.is_complete(Instant::now()),
+        })
     }
 
     /// Applies a new cluster state, in which the volumes `changed` differ from the state of the last call: closes the
@@ -795,6 +801,19 @@ pub(crate) async fn sweep(attachments: Arc<Attachments>) {
         }
         settle_all(&attachments, DETACH_DELAY).await;
         grants::end_lapsed_pairs(&attachments).await;
+    }
+}
+
+/// Notes when this node is a primary that does not serve. [`sweep`] would miss that while it waits for a quorum.
+pub(crate) async fn note_pauses(attachments: Arc<Attachments>) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
+        for record in state.volumes.values().filter(|it| it.primary == Some(me)) {
+            if attachments.volumes.serves(record.id) != Some(true) {
+                attachments.of(record.id, |connected| connected.interrupted = Some(Instant::now()));
+            }
+        }
     }
 }
 

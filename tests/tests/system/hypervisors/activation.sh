@@ -47,12 +47,16 @@ in_sync b
 for name in read unread; do n2 blkrepl snapshot create b@$name; done
 activate n1 b@read
 primary b n1
+# Its devices reach the new primary later than the deletion does.
+n1 ip rule add dport 10809 prohibit
 end n1 node
+primary b n2
+(sleep 1 && n1 ip rule delete dport 10809 prohibit) &
+fails 'n1 reads a snapshot' n2 blkrepl snapshot delete b@read --yes
 n2 blkrepl snapshot delete b@unread --yes
 fails 'still connected' activate n2 b
 write n1 b three
 holds n1 b@read two
-fails 'n1 reads a snapshot' n2 blkrepl snapshot delete b@read --yes
 serve n1
 deactivate n1 b@read
 in_sync b

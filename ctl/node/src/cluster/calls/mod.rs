@@ -31,8 +31,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, Remains, ResizeStep,
-    SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
+    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
+    Remains, ResizeStep, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -279,9 +279,9 @@ calls! {
         refusal: InReleased,
     }
 
-    /// Name those of them that read its snapshots, or `only` one snapshot.
-    SnapshotReaders { volume: VolumeId, only: Option<PointId> } -> BTreeSet<String> {
-        call: [NodeCall::SnapshotReaders { volume, only }],
+    /// The same before a deletion of the volume, or `only` of one snapshot.
+    Readers { volume: VolumeId, only: Option<PointId> } -> ReadingHosts {
+        call: [NodeCall::Readers { volume, only }],
         answer: |hosts| [NodeAnswer::Readers(hosts)],
         refusal: Plain,
     }

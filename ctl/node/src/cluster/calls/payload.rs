@@ -1,5 +1,6 @@
 //! The values that calls and answers carry. Nodes of earlier releases read them, so their JSON must not change.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blkrepl_api::verify::{LastResult, VerifyRun, Version};
@@ -212,4 +213,14 @@ pub(crate) enum JobState {
     Unknown,
     Running,
     Ended(blkrepl_api::request::JobEnd),
+}
+
+/// The client hosts that are connected to a volume's primary.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadingHosts {
+    pub all: BTreeSet<String>,
+    /// Those that read the snapshots in question.
+    pub of_snapshots: BTreeSet<String>,
+    /// Every device has had the time to reconnect.
+    pub is_complete: bool,
 }

@@ -205,9 +205,9 @@ fn calls_about_a_volume_keep_their_lines() {
     check(Heartbeats { hosts: ["a".into()].into() }, r#"{"Heartbeats":["a"]}"#, r#"{"Silent":{"b":7}}"#);
     check(Vacate { volume }, r#"{"Vacate":{"volume":$VOLUME}}"#, r#""Ok""#);
     check(
-        SnapshotReaders { volume, only: None },
-        r#"{"SnapshotReaders":{"volume":$VOLUME,"only":null}}"#,
-        r#"{"Readers":["n1"]}"#,
+        Readers { volume, only: None },
+        r#"{"Readers":{"volume":$VOLUME,"only":null}}"#,
+        r#"{"Readers":{"all":["a","n1"],"of_snapshots":["n1"],"is_complete":true}}"#,
     );
     check(Deactivate { volume, only: None }, r#"{"Deactivate":{"volume":$VOLUME,"only":null}}"#, r#""Ok""#);
     check(Fence { volume, index: LogIndex(9) }, r#"{"Fence":{"volume":$VOLUME,"index":9}}"#, r#""Ok""#);

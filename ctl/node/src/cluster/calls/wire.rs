@@ -22,8 +22,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, Remains, ResizeStep,
-    SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
+    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
+    Remains, ResizeStep, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -53,7 +53,7 @@ pub(crate) enum NodeCall {
     Fence { volume: VolumeId, index: LogIndex },
     Vacate { volume: VolumeId },
     Deactivate { volume: VolumeId, only: Option<String> },
-    SnapshotReaders { volume: VolumeId, only: Option<PointId> },
+    Readers { volume: VolumeId, only: Option<PointId> },
     Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
     Drop { volume: VolumeId, node: NodeId },
     Grow { volume: VolumeId, size: u64, task: ResizeStep },
@@ -102,7 +102,7 @@ pub(crate) enum NodeAnswer {
     Released(ReleaseAnswer),
     Prepared(Member),
     Writers(Vec<String>),
-    Readers(BTreeSet<String>),
+    Readers(ReadingHosts),
     Silent(BTreeMap<String, u64>),
     Admitted(String),
     Growing(Box<Growing>),

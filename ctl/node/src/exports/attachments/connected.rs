@@ -30,6 +30,8 @@ pub(super) struct Connected {
     connections: BTreeMap<ClientKey, ClientConnection>,
     /// The reign in which this node is primary, and since when.
     reign: Option<(Reign, Instant)>,
+    /// When a device last lost its connection, or could not have made one.
+    pub(super) interrupted: Option<Instant>,
     /// The client whose last writable connection ended in this reign, and the time at which its attachment is over.
     ended: Option<(String, Instant)>,
     /// The evicted client in the last cluster state that `follow` saw. Used to detect a new eviction.
@@ -198,6 +200,12 @@ impl Connected {
     pub(super) fn snapshot_readers(&self, only: Option<PointId>) -> BTreeSet<String> {
         let reads = |serves| matches!(serves, Serves::Snapshot(id) if only.is_none_or(|only| only == id));
         self.all().filter(|c| reads(c.serves)).map(|c| c.client.clone()).collect()
+    }
+
+    /// True if every device has had the time to connect to this primary.
+    pub(super) fn is_complete(&self, now: Instant) -> bool {
+        let is_over = |since| now >= since + RETURN_TIMEOUT;
+        self.reign.is_some_and(|(_, since)| is_over(since)) && self.interrupted.is_none_or(is_over)
     }
 
     /// The name of a client that connects from `host`. A client keeps the name under which its session was admitted, or
@@ -398,11 +406,11 @@ impl Connected {
     /// Forgets a connection. If its client has no other writable connection, the attachment is over: at once, or after
     /// a grace period if the client may reconnect.
     pub(super) fn remove(&mut self, key: ClientKey, end: CloseReason, now: Instant) {
-        if let Some(connection) = self.connections.remove(&key)
-            && connection.writes
-            && !connection.revoked
-            && !self.holds(&connection.client)
-        {
+        let Some(connection) = self.connections.remove(&key) else { return };
+        if connection.session.is_some() && !reconnect_timeout(end, true).is_zero() {
+            self.interrupted = Some(now);
+        }
+        if connection.writes && !connection.revoked && !self.holds(&connection.client) {
             let over = now + reconnect_timeout(end, connection.session.is_some());
             self.ended = Some((connection.client, over));
         }
@@ -597,6 +605,24 @@ mod tests {
         assert_eq!(t.follow(Some(&VolumeRecord { shared: true, ..record() }), me(), now), []);
         assert_eq!(t.follow(Some(&record()), me(), now).len(), 2);
         assert_eq!((t.refusal(&record(), "a", now), t.refusal(&record(), "b", now)), (None, None));
+    }
+
+    #[test]
+    fn devices_get_time_to_return_after_a_failover_and_a_lost_connection() {
+        let (mut t, mut now) = (Connected::default(), Instant::now());
+        t.follow(Some(&record()), me(), now);
+        assert!(!t.is_complete(now + RETURN_TIMEOUT / 2));
+        for (session, end, returns) in [
+            (Some(7), CloseReason::Lost, true),
+            (Some(7), CloseReason::Client, false),
+            (None, CloseReason::Lost, false),
+        ] {
+            now += RETURN_TIMEOUT;
+            assert!(t.is_complete(now));
+            t.add(ClientKey(1), ClientConnection::new("a".into(), session, false));
+            t.remove(ClientKey(1), end, now);
+            assert_eq!(t.is_complete(now + RETURN_TIMEOUT / 2), !returns);
+        }
     }
 
     /// When a device reconnects, it names the tenure that it was last told, and is refused for good if that tenure is

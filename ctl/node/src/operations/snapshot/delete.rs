@@ -51,9 +51,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
         let text = format!("{label} (made {}{pinned}) would {fate}, which frees {freed}", date(point.time));
         return Ok(Done { size: Some(point.size), ..done(&ops.cluster, having[0].id, text) });
     }
-    for volume in &having {
-        end_activations(&ops.cluster, volume, Some((name, point.id))).await?;
-    }
+    end_activations(&ops.cluster, &having, Some((name, point.id))).await?;
     remove(&ops.cluster, &having, point.id, keep_bookmark).await?;
     let fate = if keep_bookmark { "a bookmark now" } else { "deleted" };
     let text = format!("{label} is {fate}, which frees {freed} of snapshot space");

@@ -1,10 +1,12 @@
 //! Keeps a deletion from taking a volume or a snapshot away under a guest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Level, VolumeRecord};
+use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::activated::exports;
 use blkrepl_nbd::split_export;
 use blkrepl_snapshots::PointId;
@@ -12,74 +14,114 @@ use blkrepl_snapshots::PointId;
 use super::users::used_by;
 use super::vacate::{DEACTIVATE_TIMEOUT, PROBE_TIMEOUT, run_outside};
 use crate::cluster::Cluster;
+use crate::cluster::calls::payload::ReadingHosts;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::operations::Operations;
 
-/// Before a deletion: ends the idle activations of a volume and its snapshots, or `only` of one snapshot. Fails if a
-/// guest has such a device open, or may have.
+/// How long a deletion waits for a primary that knows its readers.
+const READERS_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Ends the idle activations of volumes and their snapshots, or `only` of one snapshot of each. Fails if a guest has
+/// such a device open, or may have.
 ///
 /// Every node is asked, because a new primary does not know a reader until it has reconnected.
 pub(crate) async fn end_activations(
     cluster: &Arc<Cluster>,
-    record: &VolumeRecord,
+    volumes: &[&VolumeRecord],
     only: Option<(&str, PointId)>,
 ) -> Result<(), Refusal> {
-    let (state, volume, (name, point)) = (cluster.state(), record.id, only.unzip());
+    let (state, (name, point)) = (cluster.state(), only.unzip());
     if state.level < Level::FLEET {
         return Ok(());
     }
-    let probes =
-        state.nodes.keys().filter(|id| !state.only_votes(**id)).map(|&id| (id, id, calls::Serves { volume }));
-    let mut silent = Vec::new();
-    for (node, probe) in BTreeMap::from_iter(cluster.call_all(probes.collect(), PROBE_TIMEOUT).await) {
-        let (host, call) = (state.node_label(node), calls::Deactivate { volume, only: name.map(Into::into) });
-        if probe.is_err() {
-            silent.push(host);
-            continue;
-        }
-        match cluster.call(node, call, DEACTIVATE_TIMEOUT * 2).await {
-            Ok(()) => {}
-            Err(CallError::Refused(why)) => return Err(RefusalKind::InUse.with(format!("on {host}, {why}"))),
-            Err(_) => silent.push(host),
-        }
-    }
-    // The caller may have waited for a failover.
-    check_no_reader(cluster, cluster.state().volumes.get(&volume).unwrap_or(record), point, &silent).await
-}
-
-/// Fails if the primary serves what is to be deleted to a `silent` node's machine, or to a host with a grant.
-async fn check_no_reader(
-    cluster: &Cluster,
-    record: &VolumeRecord,
-    only: Option<PointId>,
-    silent: &[String],
-) -> Result<(), Refusal> {
-    let (Some(primary), volume) = (record.primary, record.id) else { return Ok(()) };
-    if !silent.is_empty() {
-        let readers =
-            cluster.call(primary.node, calls::SnapshotReaders { volume, only }, CALL_TIMEOUT).await?;
-        if let Some(host) = silent.iter().find(|host| readers.contains(*host)) {
-            return Err(RefusalKind::InUse.with(format!(
-                "{host} reads a snapshot that would be deleted, and its node does not say whether a guest needs it. \
-                 Start that node; if the machine is dead, try again in a minute"
-            )));
-        }
-    }
-    if only.is_none() && record.grants.is_some() {
-        let clients = cluster.call(primary.node, calls::Clients { volume }, CALL_TIMEOUT).await?;
-        let is_unasked =
-            |host: &&String| silent.contains(host) || cluster.state().node_by_name(host).is_none();
-        if let Some(host) = clients.iter().filter(is_unasked).find(|host| record.grant_of(host).is_some()) {
-            return Err(used_by(record, host));
+    let nodes = state.nodes.keys().filter(|id| !state.only_votes(**id));
+    let probes = nodes.map(|&id| (id, id, calls::Serves { volume: VolumeId(0) }));
+    let probed = BTreeMap::from_iter(cluster.call_all(probes.collect(), PROBE_TIMEOUT).await);
+    let (answering, silent): (Vec<NodeId>, Vec<NodeId>) = probed.keys().partition(|id| probed[*id].is_ok());
+    // This may wait, and a guest may start meanwhile, so the other nodes are asked afterwards.
+    check_no_reader(cluster, volumes, point, &Vec::from_iter(silent.iter().map(|id| state.node_label(*id))))
+        .await?;
+    for node in answering {
+        let host = state.node_label(node);
+        for record in volumes {
+            let call = calls::Deactivate { volume: record.id, only: name.map(Into::into) };
+            match cluster.call(node, call, DEACTIVATE_TIMEOUT * 2).await {
+                Ok(()) => {}
+                Err(CallError::Refused(why)) => {
+                    return Err(RefusalKind::InUse.with(format!("on {host}, {why}")));
+                }
+                Err(_) => {
+                    check_no_reader(cluster, volumes, point, &[host]).await?;
+                    break;
+                }
+            }
         }
     }
     Ok(())
 }
 
-impl Handler<calls::SnapshotReaders> for Operations {
-    async fn handle(self: &Arc<Self>, call: calls::SnapshotReaders) -> Result<BTreeSet<String>, Refusal> {
-        Ok(self.attachments.snapshot_readers(call.volume, call.only))
+/// Waits until each volume [is unread](is_unread), also through a failover.
+async fn check_no_reader(
+    cluster: &Cluster,
+    volumes: &[&VolumeRecord],
+    only: Option<PointId>,
+    silent: &[String],
+) -> Result<(), Refusal> {
+    let deadline = Instant::now() + READERS_TIMEOUT;
+    for VolumeRecord { id, name, .. } in volumes {
+        let is_certain = loop {
+            match is_unread(cluster, *id, only, silent).await {
+                Ok(false) | Err(Refusal { kind: RefusalKind::Unreachable | RefusalKind::Uncertain, .. })
+                    if Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                result => break result?,
+            }
+        };
+        // An operator must be able to delete a volume that is never served again.
+        if !is_certain && only.is_some() {
+            return Err(RefusalKind::NotInSync.with(format!(
+                "the primary cannot tell yet who reads the snapshot; try again, or see `blkrepl why {name}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the primary serves what is to be deleted to a `silent` node's machine, or to a host with a grant. False
+/// while such a host may be about to reconnect.
+async fn is_unread(
+    cluster: &Cluster,
+    volume: VolumeId,
+    only: Option<PointId>,
+    silent: &[String],
+) -> Result<bool, Refusal> {
+    let state = cluster.state();
+    let Some(record) = state.volumes.get(&volume) else { return Ok(true) };
+    let Some(primary) = record.primary else { return Ok(true) };
+    let is_unasked = |host: &&str| silent.iter().any(|it| it == host) || state.node_by_name(host).is_none();
+    let grants = record.grants.iter().filter(|_| only.is_none());
+    let granted = Vec::from_iter(grants.flat_map(|it| it.hosts()).filter(is_unasked));
+    if granted.is_empty() && (silent.is_empty() || record.geometry.store().is_none()) {
+        return Ok(true);
+    }
+    let readers = cluster.call(primary.node, calls::Readers { volume, only }, CALL_TIMEOUT).await?;
+    if let Some(host) = silent.iter().find(|host| readers.of_snapshots.contains(*host)) {
+        return Err(RefusalKind::InUse.with(format!(
+            "{host} reads a snapshot that would be deleted, and its node does not say whether a guest needs it. \
+             Start that node; if the machine is dead, try again in a minute"
+        )));
+    }
+    let user = granted.iter().find(|host| readers.all.contains(**host));
+    user.map_or(Ok(readers.is_complete), |host| Err(used_by(record, host)))
+}
+
+impl Handler<calls::Readers> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::Readers) -> Result<ReadingHosts, Refusal> {
+        Ok(self.attachments.reading_hosts(call.volume, call.only))
     }
 }
 

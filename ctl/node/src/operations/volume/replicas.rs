@@ -592,7 +592,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         return Ok(dry_run(&ops.cluster, record, text));
     }
     if !lost {
-        super::readers::end_activations(&ops.cluster, record, None).await?;
+        super::readers::end_activations(&ops.cluster, &[record], None).await?;
     }
     let answers = partial_status(ops, &[]).await;
     let (away, present): (Vec<NodeId>, Vec<NodeId>) =
