@@ -34,7 +34,12 @@ pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Res
         let is_stuck = silent_holder().is_some() && has_requests();
         // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
         thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
-        if is_stuck || control.stop(index, STOP_TIMEOUT).is_err() {
+        let stopped =
+            if is_stuck { Err(io::ErrorKind::TimedOut.into()) } else { control.stop(index, STOP_TIMEOUT) };
+        if let Err(error) = stopped {
+            if error.kind() != io::ErrorKind::TimedOut {
+                return Err(error);
+            }
             if Holder::of(index).is_none() {
                 Holder::kill_unreachable(index);
             }

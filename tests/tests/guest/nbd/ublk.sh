@@ -101,6 +101,15 @@ removal_beside_a_hung_node() {
     start_node "$name"
 }
 
+removals_at_once() {
+    map
+    route direct
+    seq 8 | xargs -P 8 -I {} blkrepl unmap $volume --force &>/tmp/said || true
+    grep 'no longer mapped' /tmp/said >&2
+    ! grep -Ev 'no longer mapped|is not mapped' /tmp/said || die "an unmap has complained"
+    wait "$keeper"
+}
+
 # The keeper is killed at each moment after the kernel has made its device.
 kills_at_birth() {
     local round end
@@ -262,7 +271,7 @@ guests() {
 }
 
 cluster 64M
-for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node kills_at_birth \
+for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node removals_at_once kills_at_birth \
     names_and_partitions read_only_sysfs last_of_its_namespace idle_timeout run_is_lost_or_full grows guests; do
     begun=$SECONDS
     settled
