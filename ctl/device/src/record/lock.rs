@@ -1,0 +1,119 @@
+//! Allows one keeper for each volume, and tells whether it runs.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+
+use blkrepl_host::node_dir::{self, DirLock};
+
+use super::{end_of, read};
+
+fn lock_of(volume: &str) -> String {
+    format!("{volume}.pid")
+}
+
+/// The lock that allows one keeper for each volume. Released when this value is dropped or the process ends.
+#[derive(Debug)]
+pub(crate) struct KeeperLock {
+    _file: DirLock,
+    /// An abstract socket named after the volume, which acts as a lock in the network namespace. A container that can
+    /// create NBD devices shares that namespace, even though it has its own `/run`.
+    _name: Option<UnixListener>,
+}
+
+/// Makes the caller the one keeper of a volume on this machine.
+///
+/// # Errors
+/// Another keeper runs, or a file cannot be created. The message names the process or the file.
+pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
+    use anyhow::Context;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    // The keeper of a device that has just been unmapped is about to end.
+    let is_ending = |_: &u32| {
+        end_of(dir, volume).exists()
+            && read(dir, volume).is_none_or(|it| it.primary.is_none())
+            && keeper(dir, volume).is_some()
+    };
+    (0..30).take_while(is_ending).for_each(|_| std::thread::sleep(Duration::from_millis(100)));
+    let file = match DirLock::take(dir, &lock_of(volume), "blkrepl map") {
+        Err(node_dir::DirError::Locked { pid, .. }) => anyhow::bail!(
+            "process {pid} already runs `blkrepl map {volume}`. To change its options, end that process first; its \
+             device stays. `blkrepl unmap {volume}` removes the device"
+        ),
+        other => other.context("`blkrepl map` needs root")?,
+    };
+    let Ok(address) = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}")) else {
+        // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
+        return Ok(KeeperLock { _file: file, _name: None });
+    };
+    let name = match UnixListener::bind_addr(&address) {
+        Ok(name) => Some(name),
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+            match owner(&address) {
+                Some((pid, uid)) if uid == 0 || uid == rustix::process::geteuid().as_raw() => anyhow::bail!(
+                    "volume {volume} is kept by another `blkrepl map` on this machine, with a {} of its own (process \
+                     {pid}; 0: in a container); end that one first",
+                    dir.display()
+                ),
+                // Any user can bind an abstract name, but only root can keep a device, so this holder is not a keeper.
+                _ => tracing::warn!(
+                    "another user has bound @blkrepl-map/{volume}, so a keeper in a container goes unnoticed"
+                ),
+            }
+            None
+        }
+        Err(error) => return Err(error).context("cannot tell other keepers that this one is there"),
+    };
+    Ok(KeeperLock { _file: file, _name: name })
+}
+
+/// The pid and uid of the process that listens at an address. The pid is 0 if the process is in another PID namespace.
+fn owner(address: &SocketAddr) -> Option<(u32, u32)> {
+    blkrepl_reactor::ublk::peer(&UnixStream::connect_addr(address).ok()?)
+}
+
+/// The volumes and snapshots whose keeper has ended without an unmap.
+pub(crate) fn abandoned(dir: &Path) -> impl Iterator<Item = String> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let volumes = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".json")?.to_owned()));
+    volumes.filter(|volume| node_dir::is_abandoned(dir, &lock_of(volume)))
+}
+
+/// The process id of the volume's keeper, if one is running.
+pub(crate) fn keeper(dir: &Path, volume: &str) -> Option<u32> {
+    node_dir::holder(dir, &lock_of(volume))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A name that no other test, and no other run of this one, uses.
+    fn volume(test: &str) -> String {
+        format!("{test}-{}", std::process::id())
+    }
+
+    #[test]
+    fn one_keeper_keeps_a_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let (one, other) = (volume("one"), volume("other"));
+        let held = lock(dir.path(), &one).unwrap();
+        assert_eq!(keeper(dir.path(), &one), Some(std::process::id()));
+        assert!(lock(dir.path(), &one).is_err());
+        lock(dir.path(), &other).unwrap();
+        drop(held);
+        assert_eq!(keeper(dir.path(), &one), None);
+    }
+
+    #[test]
+    fn a_keeper_with_another_run_directory_is_a_second_one_as_well() {
+        let (here, container) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let volume = volume("shared");
+        let held = lock(here.path(), &volume).unwrap();
+        let refused = lock(container.path(), &volume).unwrap_err().to_string();
+        assert!(refused.contains(&format!("process {}", std::process::id())), "{refused}");
+        drop(held);
+        lock(container.path(), &volume).unwrap();
+    }
+}
