@@ -25,6 +25,7 @@ use blkrepl_tls::{Identity, Protection, Purpose};
 use rustix::net::sockopt;
 
 use crate::nbd::kernel_tls::{self, KernelTls};
+use crate::record::Encryptor;
 
 /// After this time, plain text is tried again with a server that demanded TLS: its config may have changed.
 const PLAIN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -50,13 +51,6 @@ pub(crate) struct Wishes {
     pub only_reads: bool,
     pub shuns_kernel_tls: bool,
     pub writes_through: bool,
-}
-
-/// What does the TLS of a device's connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encryptor {
-    Kernel,
-    Keeper,
 }
 
 #[derive(Debug, Default)]

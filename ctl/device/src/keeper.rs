@@ -17,12 +17,11 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{ExportFacts, NbdError, OptionErrorKind, ServerAddress};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::access::Encryptor;
 use crate::device::{self, DeviceIdentity};
 use crate::front_end::{FrontEnd, shut_down};
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::{kernel_tls, refuser};
-use crate::record::{CANNOT_GROW, Recorder};
+use crate::record::{CANNOT_GROW, Encryptor, Recorder};
 use crate::stall::StallDetector;
 
 /// Interval for asking the nodes who is primary, and for checking the device.
@@ -50,7 +49,7 @@ pub(crate) enum KeeperExit {
 pub(crate) struct Keeper<'a, F: ?Sized> {
     front: &'a mut F,
     locator: Locator,
-    recorder: Recorder,
+    recorder: &'a mut Recorder,
     /// `at` is the address through which the device is connected to the primary. `called` is the address that the nodes
     /// list for that primary, which may differ from `at`.
     at: Option<ServerAddress>,
@@ -71,7 +70,7 @@ pub(crate) struct Keeper<'a, F: ?Sized> {
 }
 
 impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
-    fn new(front: &'a mut F, locator: Locator, mut recorder: Recorder) -> Self {
+    fn new(front: &'a mut F, locator: Locator, recorder: &'a mut Recorder) -> Self {
         recorder.has_certificates(locator.access().given_folder());
         Self {
             front,
@@ -93,7 +92,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
     pub(crate) fn of_new(
         front: &'a mut F,
         locator: Locator,
-        recorder: Recorder,
+        recorder: &'a mut Recorder,
         found: PrimaryConnection,
     ) -> Self {
         let mut keeper = Self::new(front, locator, recorder);
@@ -105,7 +104,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
     }
 
     /// Creates a keeper that takes over an existing device from an earlier keeper.
-    pub(crate) fn of_old(front: &'a mut F, locator: Locator, recorder: Recorder) -> Self {
+    pub(crate) fn of_old(front: &'a mut F, locator: Locator, recorder: &'a mut Recorder) -> Self {
         let mut keeper = Self::new(front, locator, recorder);
         // The kernel has the tenure in which the device was made. The record may have a later tenure.
         let tenure = keeper.front.identity().tenure().max(keeper.recorder.last().tenure);
@@ -176,6 +175,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
                 lost = !self.reconnect(dead, interrupt)?;
                 continue;
             }
+            self.recorder.restore();
             self.look_ahead();
             let told = self.front.wait_dead(WATCH_INTERVAL)?;
             dead = self.is_dead(told);
@@ -193,6 +193,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         let mut warnings = Throttle::new(WARNING_INTERVAL);
         self.recorder.searching();
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
+            self.recorder.restore();
             let found = self.locator.find();
             let gone = self.lost_snapshot(&found);
             let outdated = gone.is_none()

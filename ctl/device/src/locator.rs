@@ -15,8 +15,9 @@ use blkrepl_nbd::{
 };
 use blkrepl_reactor::{ClientSession, boot_time};
 
-use crate::access::{DeviceConnection, Encryptor, NbdAccess};
+use crate::access::{DeviceConnection, NbdAccess};
 use crate::device;
+use crate::record::Encryptor;
 
 /// Timeout of one attempt. Attempts at other nodes run in parallel.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -44,9 +44,9 @@ pub fn map(args: &MapArgs) -> Result<()> {
     memory::hold_for_block_io();
     blkrepl_host::mounts::unmount_last();
     let dir = Path::new(RUN_DIR);
-    let _lock = record::lock(dir, &args.volume)?;
+    let mut recorder = Recorder::locked(dir, &args.volume)?;
     let interrupt = Interrupt::install().context("cannot handle signals")?;
-    let (mut recorder, old) = (Recorder::new(dir, &args.volume), existing(args)?);
+    let old = existing(args)?;
     let via = via(args, old.as_ref())?;
     let driver =
         if via.is_nbd() { Driver::Nbd(KernelNbd::open()?) } else { Driver::Ublk(ublk::open()?.into()) };
@@ -68,7 +68,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
             keeps_options(args, recorder.last())?;
             let locator = Locator::new(&args.volume, mapped.identity.session, seeds).with(access);
             front = driver.take_over(args, mapped)?;
-            Keeper::of_old(&mut *front, locator, recorder)
+            Keeper::of_old(&mut *front, locator, &mut recorder)
         }
         None if args.only_existing => return Ok(()),
         None => {
@@ -80,7 +80,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
                 last_use::forget_unless_activated(&node.dir, &args.volume);
             }
             front = driver.create(args, parameters(args, session, &found)?, &found)?;
-            Keeper::of_new(&mut *front, locator, recorder, found)
+            Keeper::of_new(&mut *front, locator, &mut recorder, found)
         }
     };
     let ending = keeper.giving_up_after(args.give_up_after.map(Duration::from_secs)).keep(&interrupt)?;

@@ -5,6 +5,7 @@
 
 mod lock;
 
+use std::io::Write;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
@@ -13,8 +14,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use blkrepl_nbd::ServerAddress;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::lock::{abandoned, keeper, lock};
-use crate::access::Encryptor;
+use self::lock::KeeperLock;
+pub(crate) use self::lock::{abandoned, keeper};
 use crate::device::DeviceIdentity;
 
 /// Where keepers leave their records and locks.
@@ -23,6 +24,13 @@ pub const RUN_DIR: &str = "/run/blkrepl/map";
 /// What to do about [`KeeperRecord::outgrown`].
 pub const CANNOT_GROW: &str = "the volume has grown, but a ublk device grows only from Linux 6.16 on. Unmap it and \
                                map it again, or stop and start its service, guest or pod";
+
+/// What does the TLS of a device's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encryptor {
+    Kernel,
+    Keeper,
+}
 
 /// How the requests of a ublk device reach the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,14 +95,32 @@ pub(crate) struct Recorder {
     file: PathBuf,
     record: KeeperRecord,
     ready: bool,
+    /// The last write has failed.
     failed: bool,
+    lock: Option<KeeperLock>,
 }
 
 impl Recorder {
     /// Creates the recorder of a volume in an existing directory. It continues from an earlier keeper's record.
     pub(crate) fn new(dir: &Path, volume: &str) -> Self {
         let record = read(dir, volume).unwrap_or_default();
-        Self { file: file_of(dir, volume), record, ready: false, failed: false }
+        Self { file: file_of(dir, volume), record, ready: false, failed: false, lock: None }
+    }
+
+    /// The same for the one keeper of a volume.
+    ///
+    /// # Errors
+    /// Another keeper runs, or the lock cannot be made.
+    pub(crate) fn locked(dir: &Path, volume: &str) -> anyhow::Result<Self> {
+        Ok(Self { lock: Some(lock::lock(dir, volume)?), ..Self::new(dir, volume) })
+    }
+
+    /// Makes the files again after /run was cleared or full.
+    pub(crate) fn restore(&mut self) {
+        self.lock.iter_mut().for_each(KeeperLock::restore);
+        if self.failed || !self.file.exists() {
+            self.write();
+        }
     }
 
     /// The current record, which may stem from an earlier keeper.
@@ -197,9 +223,10 @@ impl Recorder {
     fn write(&mut self) {
         let text = serde_json::to_vec(&self.record).expect("a record is plain data");
         let new = self.file.with_extension("new");
-        let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &self.file));
-        if let Err(error) = written
-            && !std::mem::replace(&mut self.failed, true)
+        let written = std::fs::write(&new, &text).and_then(|()| std::fs::rename(&new, &self.file));
+        let written = written.or_else(|error| overwrite(&self.file, text).ok_or(error));
+        if !std::mem::replace(&mut self.failed, written.is_err())
+            && let Err(error) = written
         {
             tracing::warn!(
                 "cannot write {}: {error}; `blkrepl mapped` will lack the state of this device",
@@ -207,6 +234,14 @@ impl Recorder {
             );
         }
     }
+}
+
+/// Replaces JSON within the page that its file has already, which works while /run is full.
+fn overwrite(file: &Path, mut json: Vec<u8>) -> Option<()> {
+    const PAGE_LEN: usize = 4096;
+    (json.len() <= PAGE_LEN).then(|| json.resize(PAGE_LEN, b' '))?;
+    let mut file = std::fs::File::options().write(true).open(file).ok()?;
+    file.write_all(&json).and_then(|()| file.set_len(PAGE_LEN as u64)).ok()
 }
 
 /// Sends a line to systemd's notify socket. All of that protocol is this one datagram, so no crate is used for it.
@@ -308,6 +343,21 @@ mod tests {
         assert_eq!(record.primary.as_deref(), Some("n1:5"));
         forget(dir.path(), "vol0");
         assert_eq!(read(dir.path(), "vol0"), None);
+    }
+
+    #[test]
+    fn a_record_outlasts_a_lost_directory_and_one_that_takes_no_new_file() {
+        let (run, volume) = (tempfile::tempdir().unwrap(), format!("lost-{}", std::process::id()));
+        let dir = run.path().join("map");
+        let mut recorder = Recorder::locked(&dir, &volume).unwrap();
+        recorder.waiting("a long reason", true);
+        std::fs::remove_dir_all(&dir).unwrap();
+        recorder.restore();
+        assert_eq!(keeper(&dir, &volume), Some(std::process::id()));
+        assert_eq!(read(&dir, &volume).as_ref(), Some(recorder.last()));
+        std::fs::create_dir(recorder.file.with_extension("new")).unwrap();
+        recorder.waiting("short", false);
+        assert_eq!(read(&dir, &volume).as_ref(), Some(recorder.last()));
     }
 
     #[test]

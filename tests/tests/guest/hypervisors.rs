@@ -73,6 +73,8 @@ fn scenes(site: &mut Site) -> Result<()> {
         "db1",
         "systemctl kill --signal KILL blkrepl blkrepl-active@vm; sleep 2; holds one; pgrep -x guest",
     )?;
+    site.run("db1", "systemctl kill --signal TERM blkrepl-active@vm")?;
+    site.until("db1", "systemctl show -P NRestarts blkrepl-active@vm | grep -x 2")?;
     site.wait_in_sync("vm")?;
 
     site.step("a host is cut off");

@@ -57,8 +57,12 @@ pub(super) fn link(export: &str) -> PathBuf {
 
 /// True if a service, a unit or an operator has mapped the volume here.
 pub fn is_mapped_otherwise(export: &str) -> bool {
-    let is_live = |mapped: device::Mapped| !record::has_ended(Path::new(record::RUN_DIR), &mapped.identity);
-    Slot::at(export).record().is_none() && device::find(export).is_ok_and(is_live)
+    Slot::at(export).record().is_none() && live_device(export).is_some()
+}
+
+fn live_device(export: &str) -> Option<PathBuf> {
+    let mapped = device::find(export).ok()?;
+    (!record::has_ended(Path::new(record::RUN_DIR), &mapped.identity)).then(|| mapped.node())
 }
 
 /// True if udev is not to look into a device such as nbd0. The kernel announces a device just before it shows its
@@ -109,13 +113,14 @@ impl Slot {
         record::read(Path::new(record::RUN_DIR), &self.export)
     }
 
-    fn device(&self) -> Option<PathBuf> {
+    pub(super) fn device(&self) -> Option<PathBuf> {
         fs::read_link(self.dir.join(DEVICE)).ok()
     }
 
     /// True if `blkrepl unmap` has removed the device, whose number may be another volume's by now.
     pub(super) fn is_unmapped(&self) -> bool {
-        self.device().is_some() && self.connection().is_none()
+        // The keeper's record alone may be lost.
+        self.device().is_some_and(|it| self.connection().is_none() && live_device(&self.export) != Some(it))
     }
 
     fn sysfs(&self) -> Option<PathBuf> {
@@ -220,7 +225,8 @@ impl Slot {
         if was_mapped {
             unmap(flags)?;
         }
-        // Without its file, the watcher kills the keeper and lets go of the lock.
+        // Without its file, the watcher kills the keeper and lets go of the lock. The length tells this from a loss.
+        watcher.set_len(1)?;
         fs::remove_file(self.dir.join(WATCHER))?;
         drop(ending);
         wait_for_lock(&watcher, Instant::now() + MAP_TIMEOUT, "its watcher")?;
@@ -233,6 +239,6 @@ impl Slot {
 }
 
 /// Opens a file that no other user can lock.
-fn private(path: &Path) -> std::io::Result<File> {
+pub(super) fn private(path: &Path) -> std::io::Result<File> {
     std::os::unix::fs::OpenOptionsExt::mode(File::options().create(true).append(true), 0o600).open(path)
 }

@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::thread::{scope, sleep, spawn};
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use anyhow::{Context, Result};
 use blkrepl_api::{Admin, RefusalKind};
 use blkrepl_host::tool;
 
-use super::slot::{Record, SAID, Slot, WATCHER, run};
+use super::slot::{Record, SAID, Slot, WATCHER, private, run};
 use super::{BUSY_TIMEOUT, RETRY_INTERVAL, deactivate, identity, look};
 use crate::child::{self, Said};
 use crate::shutdown;
@@ -29,11 +30,11 @@ pub fn keep(export: &str) -> Result<()> {
     let slot = Slot::at(export);
     let (Some(record), Ok(lock)) = (slot.record(), File::open(slot.dir.join(WATCHER))) else { return Ok(()) };
     lock.lock()?;
-    let (admin, name) = (Admin::new(record.admin.clone()), export.to_owned());
+    let admin = Admin::new(record.admin.clone());
+    let mut kept = Kept { slot: Slot::at(export), lock, record, device: None };
     let keeping = spawn(move || {
-        let (slot, is_wanted) = (Slot::at(&name), || lock.metadata().is_ok_and(|it| it.nlink() > 0));
-        while slot.hold().map(|_held| is_wanted() && !slot.is_unmapped())? {
-            run_keeper(&slot, &record, &is_wanted).context("cannot start `blkrepl map`")?;
+        while kept.slot.hold().map(|_held| kept.is_wanted() && !kept.slot.is_unmapped())? {
+            run_keeper(&mut kept).context("cannot start `blkrepl map`")?;
             sleep(RETRY_INTERVAL);
         }
         anyhow::Ok(())
@@ -55,7 +56,45 @@ pub fn keep(export: &str) -> Result<()> {
     keeping.join().expect("the thread does not panic")
 }
 
-fn run_keeper(slot: &Slot, record: &Record, is_wanted: &dyn Fn() -> bool) -> io::Result<()> {
+/// A slot, with what the watcher has last seen in it.
+struct Kept {
+    slot: Slot,
+    lock: File,
+    record: Record,
+    device: Option<PathBuf>,
+}
+
+impl Kept {
+    fn is_wanted(&self) -> bool {
+        self.lock.metadata().is_ok_and(|it| it.nlink() > 0 || it.len() == 0)
+    }
+
+    /// Makes the files again that the slot has lost.
+    fn restore(&mut self) -> Result<()> {
+        let (slot, lock) = (&self.slot, self.lock.metadata()?);
+        // Until the keeper has its files back, a slot would count as unmapped.
+        if slot.connection().is_none() {
+            return Ok(());
+        }
+        if lock.nlink() == 0 && lock.len() == 0 {
+            let lock = fs::create_dir_all(&slot.dir).and_then(|()| private(&slot.dir.join(WATCHER)))?;
+            self.lock = lock.try_lock().map(|()| lock)?;
+            tracing::warn!("{} was lost, and is made again", slot.dir.display());
+        }
+        match (slot.device(), &self.device) {
+            (None, Some(device)) => slot.set_device(&device.to_string_lossy())?,
+            (now, _) => self.device = now,
+        }
+        match slot.record() {
+            Some(now) => self.record = now,
+            None => slot.save(&self.record)?,
+        }
+        Ok(())
+    }
+}
+
+fn run_keeper(kept: &mut Kept) -> io::Result<()> {
+    let (slot, record) = (Slot::at(&kept.slot.export), &kept.record);
     let mut options =
         vec!["--block-size=512".to_owned(), "--config".into(), record.config.display().to_string()];
     options.extend((record.only_reads && !slot.export.contains('@')).then(|| "--read-only".into()));
@@ -71,7 +110,8 @@ fn run_keeper(slot: &Slot, record: &Record, is_wanted: &dyn Fn() -> bool) -> io:
                 noted.unwrap_or_else(|why| tracing::warn!("cannot write to {}: {why}", slot.dir.display()));
             }
         });
-        while is_wanted() && keeper.try_wait()?.is_none() {
+        while kept.is_wanted() && keeper.try_wait()?.is_none() {
+            let _is_tried_again = kept.restore();
             sleep(RETRY_INTERVAL * 2);
         }
         keeper.kill().and_then(|()| keeper.wait()).map(drop)

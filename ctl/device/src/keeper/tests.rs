@@ -317,9 +317,9 @@ fn with_keeper_of(
             let keeper = if given.taken_over {
                 recorder.connected(&found.target, found.called.as_ref());
                 drop(found);
-                Keeper::of_old(&mut front, locator, recorder)
+                Keeper::of_old(&mut front, locator, &mut recorder)
             } else {
-                Keeper::of_new(&mut front, locator, recorder, found)
+                Keeper::of_new(&mut front, locator, &mut recorder, found)
             };
             keeper.giving_up_after(given.give_up_after).keep(&Interrupt::default()).unwrap()
         });

@@ -2,7 +2,7 @@
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blkrepl_host::node_dir::{self, DirLock};
@@ -15,18 +15,33 @@ fn lock_of(volume: &str) -> String {
 
 /// The lock that allows one keeper for each volume. Released when this value is dropped or the process ends.
 #[derive(Debug)]
-pub(crate) struct KeeperLock {
-    _file: DirLock,
+pub(super) struct KeeperLock {
+    dir: PathBuf,
+    volume: String,
+    file: DirLock,
     /// An abstract socket named after the volume, which acts as a lock in the network namespace. A container that can
     /// create NBD devices shares that namespace, even though it has its own `/run`.
     _name: Option<UnixListener>,
+}
+
+impl KeeperLock {
+    /// Makes the file again if it is lost.
+    pub(super) fn restore(&mut self) {
+        let name = lock_of(&self.volume);
+        if !self.dir.join(&name).exists()
+            && std::fs::create_dir_all(&self.dir).is_ok()
+            && let Ok(file) = DirLock::take(&self.dir, &name, "blkrepl map")
+        {
+            self.file = file;
+        }
+    }
 }
 
 /// Makes the caller the one keeper of a volume on this machine.
 ///
 /// # Errors
 /// Another keeper runs, or a file cannot be created. The message names the process or the file.
-pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
+pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
     use anyhow::Context;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     // The keeper of a device that has just been unmapped is about to end.
@@ -43,9 +58,10 @@ pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
         ),
         other => other.context("`blkrepl map` needs root")?,
     };
+    let lock = KeeperLock { dir: dir.into(), volume: volume.into(), file, _name: None };
     let Ok(address) = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}")) else {
         // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
-        return Ok(KeeperLock { _file: file, _name: None });
+        return Ok(lock);
     };
     let name = match UnixListener::bind_addr(&address) {
         Ok(name) => Some(name),
@@ -65,7 +81,7 @@ pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
         }
         Err(error) => return Err(error).context("cannot tell other keepers that this one is there"),
     };
-    Ok(KeeperLock { _file: file, _name: name })
+    Ok(KeeperLock { _name: name, ..lock })
 }
 
 /// The pid and uid of the process that listens at an address. The pid is 0 if the process is in another PID namespace.

@@ -21,7 +21,7 @@ use super::holder::Holder;
 use crate::device::{DeviceId, DeviceIdentity};
 use crate::entry::{Entry, mark_of};
 use crate::front_end::{self, DeviceParameters, FrontEnd, RequestCounters, shut_down};
-use crate::record::Route;
+use crate::record::{self, RUN_DIR, Route};
 
 /// How long the kernel may take to clean up after a holder, and how often it is asked.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,6 @@ const TUNE: &str = r#"cd "/sys/block/$0/queue" && echo 500 >io_timeout && echo n
 /// A connection that is the queue's route.
 struct Served {
     connection: OwnedFd,
-    holder: Holder,
     route: Route,
 }
 
@@ -52,6 +51,8 @@ pub(crate) struct UblkDevice {
     /// No node is offered the queue.
     only_relays: bool,
     thread: Option<HolderThread>,
+    /// The last one. The connection to it outlasts its route, and the file of its socket.
+    holder: Option<Holder>,
     served: Option<Served>,
 }
 
@@ -103,7 +104,18 @@ impl UblkDevice {
         let (id, entry, can_grow) = (DeviceId::ublk(index), Entry::of(index), control.info(index)?.can_grow);
         let stamp = stamp(index)?;
         entry.save_command();
-        Ok(Self { control, id, entry, stamp, identity, can_grow, only_relays, thread: None, served: None })
+        Ok(Self {
+            control,
+            id,
+            entry,
+            stamp,
+            identity,
+            can_grow,
+            only_relays,
+            thread: None,
+            holder: None,
+            served: None,
+        })
     }
 
     fn start_thread(&mut self) -> io::Result<Holder> {
@@ -121,6 +133,30 @@ impl UblkDevice {
         Ok((file, UnixListener::bind(self.entry.socket())?))
     }
 
+    /// Writes the entry again if it is lost.
+    fn restore_entry(&self) {
+        let DeviceIdentity { volume, .. } = &self.identity;
+        if self.entry.identity().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            && stamp(self.id.index).is_ok_and(|now| now == self.stamp)
+            && self.entry.create(&self.identity.to_string(), mark_of(volume)).is_ok()
+        {
+            tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
+            self.entry.save_command();
+        }
+        self.holder.iter().for_each(|holder| self.restore_socket(holder));
+    }
+
+    /// Replaces a lost socket, if `holder` has the queue.
+    fn restore_socket(&self, holder: &Holder) {
+        let path = self.entry.socket();
+        if !path.exists()
+            && let Ok(listener) = UnixListener::bind(&path)
+            && !matches!(holder.order(Order::Listen, &[listener.as_fd()]), Ok(Ok(())))
+        {
+            let _is_lost_again = fs::remove_file(path);
+        }
+    }
+
     /// Gives the queue to `holder`, after the end of the last one.
     fn recover(&mut self, holder: &Holder) -> io::Result<()> {
         let (index, begun) = (self.id.index, Instant::now());
@@ -130,7 +166,12 @@ impl UblkDevice {
                 Err(_) if begun.elapsed() < RELEASE_TIMEOUT && self.is_there()? => {
                     std::thread::sleep(RELEASE_INTERVAL.max(begun.elapsed() / 10))
                 }
-                Err(_) if !self.entry.socket().exists() => return Err(Holder::kill_unreachable(index)),
+                Err(_) if !self.entry.socket().exists() => {
+                    return Err(io::Error::other(format!(
+                        "{} is lost; restart this machine's node, which has the device's requests",
+                        self.entry.socket().display()
+                    )));
+                }
                 Err(_) => {
                     return Err(io::Error::other(
                         "the process that served the device before has not ended yet",
@@ -151,6 +192,7 @@ impl UblkDevice {
         let primary = if self.only_relays { None } else { Holder::behind(connection, index)? };
         if let Some(primary) = primary {
             self.thread = None;
+            self.restore_socket(&primary);
             if Holder::of(index).is_none() {
                 self.recover(&primary)?;
             }
@@ -204,15 +246,15 @@ impl FrontEnd for UblkDevice {
     }
 
     fn is_there(&self) -> io::Result<bool> {
-        if front_end::is_there(self.id, &self.identity)? {
-            return Ok(true);
+        let exists = match stamp(self.id.index) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            now => now? == self.stamp,
+        };
+        let is_there = exists && !record::has_ended(RUN_DIR.as_ref(), &self.identity);
+        if is_there {
+            self.restore_entry();
         }
-        if self.entry.identity().is_err() && stamp(self.id.index).is_ok_and(|now| now == self.stamp) {
-            tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
-            self.entry.create(&self.identity.to_string(), mark_of(&self.identity.volume))?;
-            self.entry.save_command();
-        }
-        front_end::is_there(self.id, &self.identity)
+        Ok(is_there)
     }
 
     fn progress(&self) -> Option<RequestCounters> {
@@ -240,7 +282,8 @@ impl FrontEnd for UblkDevice {
         let mut steps = || {
             let (holder, route) = self.connect(connection)?;
             self.finish(&holder)?;
-            self.served = Some(Served { connection: connection.try_clone()?, holder, route });
+            self.holder = Some(holder);
+            self.served = Some(Served { connection: connection.try_clone()?, route });
             resize.map_or(Ok(()), |(size, _)| self.control.resize(self.id.index, size))
         };
         // A late holder must not use the connection.
@@ -248,7 +291,9 @@ impl FrontEnd for UblkDevice {
     }
 
     fn wait_dead(&mut self, timeout: Duration) -> io::Result<bool> {
-        let Some(Served { connection, holder, .. }) = &self.served else { return Ok(true) };
+        let (Some(Served { connection, .. }), Some(holder)) = (&self.served, &self.holder) else {
+            return Ok(true);
+        };
         let mut ends = [PollFd::new(connection, PollFlags::RDHUP), PollFd::new(&holder.0, PollFlags::RDHUP)];
         let is_dead = poll(&mut ends, timeout.try_into().ok().as_ref()).is_ok_and(|ended| ended > 0);
         if is_dead {

@@ -19,12 +19,14 @@ use crate::client::QueueOffer;
 const CONTROL_LEN: usize = rustix::cmsg_space!(ScmRights(2));
 pub(super) const SOCKET_FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
-/// An order. After each but the first, all unanswered requests take the new route, and the old connection is shut down.
+/// An order. After one that names a route, all unanswered requests take it, and the old connection is shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Order {
     /// Hold a queue. Comes with /dev/ublkcN, and with a socket on which later keepers reach the holder.
     Adopt = b'a',
+    /// Listen on the socket that comes with this order, because the file of the last one is lost.
+    Listen = b'l',
     /// Serve the requests as those of the connection that has made the offer. Comes with the client's end of it.
     Serve = b's',
     /// Send the requests over the connection that comes with this order.
@@ -64,7 +66,7 @@ impl Order {
                 fds.extend(more);
             }
         }
-        [Self::Adopt, Self::Serve, Self::Relay, Self::Fail]
+        [Self::Adopt, Self::Listen, Self::Serve, Self::Relay, Self::Fail]
             .into_iter()
             .find(|it| [*it as u8] == byte)
             .zip(Some(fds))

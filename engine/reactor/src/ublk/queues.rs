@@ -108,6 +108,15 @@ fn shut_down(socket: &OwnedFd) {
     let _is_dead_already = net::shutdown(socket, Shutdown::Both);
 }
 
+fn listen(io: &mut Io, listener: OwnedFd, index: u32, serial: u32) -> Result<Rc<OwnedFd>, Errno> {
+    // From now on, the kernel tells callers that this process listens.
+    net::listen(&listener, KEEPERS_WAITING_MAX)?;
+    rustix::io::ioctl_fionbio(&listener, true)?;
+    let listener = Rc::new(listener);
+    io.watch_input(&listener, RingToken::Queue(QueueEvent::Caller(index, serial)));
+    Ok(listener)
+}
+
 impl Queues {
     pub(crate) fn new(io: Io) -> Self {
         Self { io, queues: BTreeMap::new(), keepers: BTreeMap::new(), serial: 0, touched: Vec::new() }
@@ -227,6 +236,12 @@ impl Queues {
         };
         let route = match (order, &queue.route) {
             (Order::Adopt, _) | (_, Route::Fail | Route::Ended) => return Err(Errno::BUSY),
+            (Order::Listen, _) => {
+                let listener = listen(&mut self.io, fd()?, index, serial)?;
+                shut_down(&queue.listener);
+                (queue.listener, queue.serial) = (listener, serial);
+                return Ok(());
+            }
             (Order::Fail, _) => Route::Fail,
             (Order::Serve, _) => {
                 let (socket, lane) =
@@ -253,12 +268,10 @@ impl Queues {
         listener: OwnedFd,
         codec: RelayCodec,
     ) -> Result<(), Errno> {
-        // From now on, the kernel tells callers that this process listens.
-        net::listen(&listener, KEEPERS_WAITING_MAX)?;
-        rustix::io::ioctl_fionbio(&listener, true)?;
-        let tags = Rc::new(Tags::adopt(self.io.share(), index, file)?.into());
-        let (listener, serial) = (Rc::new(listener), self.next_serial());
-        self.io.watch_input(&listener, RingToken::Queue(QueueEvent::Caller(index, serial)));
+        let serial = self.next_serial();
+        let listener = listen(&mut self.io, listener, index, serial)?;
+        let tags =
+            Rc::new(Tags::adopt(self.io.share(), index, file).inspect_err(|_| shut_down(&listener))?.into());
         self.queues.insert(index, Queue { tags, listener, serial, codec, route: Route::Wait });
         Ok(())
     }

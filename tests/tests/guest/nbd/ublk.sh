@@ -187,21 +187,26 @@ last_of_its_namespace() {
     unmap >&2
 }
 
-# Without its entry, the node that has the queue takes no orders.
+# Without its socket, the node that has the queue would take no orders.
 run_is_lost_or_full() {
     local name writer
     map
     route direct
     start_counting
-    name=$(primary_of n3)
-    mount -t tmpfs -o size=64k lost /run/blkrepl/ublk
+    mount -t tmpfs -o size=64k lost /run/blkrepl
     move
-    within 40 grep 'cannot be reached, so it is killed' /root/map.log
+    route node
+    mapping ".keeper == $keeper"
     counts
-    start_node "$name"
-    refused 'No space' cp /dev/zero /run/blkrepl/ublk/full
+    refused 'No space' cp /dev/zero /run/blkrepl/full
+    move
+    route direct
     lose_keeper
+    rm /run/blkrepl/ublk/*/holder
     map
+    move
+    route node
+    move
     end_counting
     route direct
 
@@ -211,8 +216,8 @@ run_is_lost_or_full() {
     dd if=/dev/zero of="$device" bs=4k count=1 oflag=direct 2>/tmp/dd &
     writer=$!
     within 10 awk '{ exit $2 < 1 }' "/sys/block/${device#/dev/}/inflight"
-    umount --lazy /run/blkrepl/ublk
-    rm -r /run/blkrepl/ublk
+    umount --lazy /run/blkrepl
+    rm -r /run/blkrepl
     quick 30 blkrepl unmap $volume --force >&2
     ! wait $writer || die "the write has succeeded"
     start_node "$name"
@@ -257,6 +262,15 @@ guests() {
     [ "$(cat $disk@old $disk | tr -d '\0\n')" = oldnew ]
     sleep 100 <$disk &
     local guest=$!
+    mv /run/blkrepl /run/lost && rm -r /run/lost
+    within 20 eval '[ "$(blkrepl mapped --json | jq "map(.keeper // empty) | length")" = 2 ]'
+    within 20 jq -e .domains.g /run/blkrepl/active/vm/record.json
+    # A lost record is no unmap, which would end the guest.
+    pkill -STOP --full 'map vm '
+    rm /run/blkrepl/map/vm.json
+    blkrepl volume activate vm >&2
+    pkill -CONT --full 'map vm '
+    [ "$(tr -d '\0\n' </proc/$guest/fd/0)" = new ]
     blkrepl volume grant vm --release n1 >&2
     within 30 no_process $guest
     blkrepl volume deactivate vm@old >&2
