@@ -15,6 +15,7 @@
 //! spec, differences         the description of a volume; how something that exists differs from its description
 //! protection, backups       a volume's snapshots and its backups, as part of a status
 //! hosts, heartbeat          which hosts send their heartbeat; sends it
+//! devices                   what is wrong with the block devices of a machine
 //! changes                   the stream of `volume watch`
 //! capacity                  how much fits into a pool, with several copies
 //! plans                     backup plans
@@ -42,6 +43,7 @@ pub mod changes;
 pub mod checksums;
 pub mod client;
 pub mod comparison;
+pub mod devices;
 mod differences;
 pub mod events;
 pub mod facts;

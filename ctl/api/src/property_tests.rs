@@ -212,7 +212,7 @@ prop_compose! {
         NodeView {
             storage: Vec::new(),
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
-            second: None, routes: Vec::new(), lacks_sentry: false, keeperless: Vec::new(), zone: None,
+            second: None, routes: Vec::new(), lacks_sentry: false, troubled_devices: Vec::new(), zone: None,
             votes, vote_only, tls, refusals,
         }
     }

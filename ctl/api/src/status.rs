@@ -156,9 +156,9 @@ pub struct NodeView {
     /// Its sentry ends again and again, or cannot be started; absent if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_sentry: bool,
-    /// The volumes and snapshots whose devices on its machine have no keeper; absent if none.
+    /// The devices of its machine that need an operator; absent if none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub keeperless: Vec<String>,
+    pub troubled_devices: Vec<crate::devices::DeviceTrouble>,
     /// Its zone; absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,

@@ -14,6 +14,7 @@
 //! device               the mapped devices, as sysfs shows them
 //! linux                the release of the kernel, its modules, and udev
 //! record               the files in /run in which a keeper reports its state
+//! trouble              the devices that need an operator
 //! shutdown             unmounts a device while the machine shuts down
 //! thaw                 ends a freeze before a device is given up
 //! ```
@@ -39,13 +40,14 @@ pub mod record;
 pub mod shutdown;
 mod stall;
 mod thaw;
+pub mod trouble;
 mod ublk;
 mod unmap;
 
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
 pub use linux::wait_for_udev;
 pub use map::map;
-pub use mapped::{MappedView, keeperless, mapped, table, volume_of};
+pub use mapped::{MappedView, mapped, table, volume_of};
 pub use nbd::kernel::check_kernel;
 pub use nbd::kernel_tls;
 pub use thaw::thaw;

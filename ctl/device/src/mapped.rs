@@ -1,5 +1,6 @@
 //! `blkrepl mapped`: lists the mapped volumes, from what the kernel and their keepers report.
 
+use std::cell::LazyCell;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -8,9 +9,12 @@ use blkrepl_api::table;
 use blkrepl_host::mounts;
 use serde::Serialize;
 
-use crate::device::{self, DeviceIdentity, Mapped};
+use crate::device::{self, Mapped};
 use crate::nbd::kernel_tls;
 use crate::record::{self, RUN_DIR};
+
+/// The mounts of the machine, which are read at most once for all devices.
+pub(crate) type Mounts = LazyCell<Vec<mounts::Mount>>;
 
 /// One mapped volume, as `blkrepl mapped` reports it.
 #[derive(Clone, Debug, Serialize)]
@@ -39,9 +43,9 @@ pub struct MappedView {
 /// # Errors
 /// sysfs cannot be read.
 pub fn mapped() -> Result<Vec<MappedView>> {
-    let dir = Path::new(RUN_DIR);
+    let (dir, mounts) = (Path::new(RUN_DIR), Mounts::new(mounts::everywhere));
     let view = |mapped: Mapped| MappedView {
-        record: with_xfs_warning(record::read(dir, &mapped.identity.volume).unwrap_or_default(), &mapped),
+        record: record_of(&mapped, &mounts),
         device: mapped.node(),
         size: mapped.size,
         block_size: mapped.block_size,
@@ -53,21 +57,12 @@ pub fn mapped() -> Result<Vec<MappedView>> {
     Ok(device::all()?.into_iter().map(view).collect())
 }
 
-/// The devices whose keeper has ended. It is cheap while there is none.
-pub fn keeperless() -> Vec<DeviceIdentity> {
-    let dir = Path::new(RUN_DIR);
-    let volumes = Vec::from_iter(record::abandoned(dir));
-    if volumes.is_empty() {
-        return Vec::new();
-    }
-    let all = device::all().unwrap_or_default().into_iter().map(|mapped| mapped.identity);
-    all.filter(|it| volumes.contains(&it.volume) && !record::has_ended(dir, it)).collect()
-}
-
-fn with_xfs_warning(mut record: record::KeeperRecord, mapped: &Mapped) -> record::KeeperRecord {
+/// The keeper's record, with a warning that depends on what is mounted.
+pub(crate) fn record_of(mapped: &Mapped, mounts: &Mounts) -> record::KeeperRecord {
+    let mut record = record::read(Path::new(RUN_DIR), &mapped.identity.volume).unwrap_or_default();
     if record.warning.is_none() && record.encrypted && !record.relayed && kernel_tls::harms_xfs() {
         let tree = mapped.tree();
-        let has_xfs = mounts::everywhere().iter().any(|mount| mount.kind == "xfs" && tree.shows(mount));
+        let has_xfs = mounts.iter().any(|mount| mount.kind == "xfs" && tree.shows(mount));
         record.warning = has_xfs.then(|| kernel_tls::XFS_WARNING.to_owned());
     }
     record

@@ -15,7 +15,7 @@ use blkrepl_nbd::ServerAddress;
 use serde::{Deserialize, Serialize};
 
 use self::lock::KeeperLock;
-pub(crate) use self::lock::{abandoned, keeper};
+pub(crate) use self::lock::{announced, is_abandoned, keeper};
 use crate::device::DeviceIdentity;
 
 /// Where keepers leave their records and locks.

@@ -108,9 +108,9 @@ pub fn holder(dir: &Path, name: &str) -> Option<u32> {
     }
 }
 
-/// True if the lock file exists, and no process of any PID namespace holds it.
-pub fn is_abandoned(dir: &Path, name: &str) -> bool {
-    File::open(dir.join(name)).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok())
+/// Whether no process of any PID namespace holds the lock file; `None` if it cannot be opened.
+pub fn is_abandoned(dir: &Path, name: &str) -> Option<bool> {
+    File::open(dir.join(name)).ok().map(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok())
 }
 
 fn read_pid(file: &mut File) -> Option<u32> {

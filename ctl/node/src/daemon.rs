@@ -288,7 +288,7 @@ fn start_tasks(
     tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::vacate::tidy(Arc::clone(operations)));
-    tasks.spawn(crate::monitor::keepers::watch(Arc::clone(cluster)));
+    tasks.spawn(crate::monitor::devices::watch(Arc::clone(cluster)));
     tasks.spawn(restore::follow(Arc::clone(operations)));
     tasks.spawn(balance::relocation::finish_abandoned(Arc::clone(operations)));
     tasks.spawn(balance::writer::follow(Arc::clone(operations)));

@@ -4,7 +4,7 @@
 //! daemon      builds the parts of a node, starts and stops them
 //! setup       init, join, rejoin, recover and uninit, while the node is stopped
 //! admin       the admin socket: server, audit trail, dispatch
-//! monitor     metrics and the web page; events about the lease and a slow disk; devices without a keeper
+//! monitor     metrics and the web page; events about the lease and a slow disk; devices in trouble
 //! sentry      the child process that tells the other nodes when this process has ended
 //! services    orders for the supervisor, and its reports
 //! operations  one file for each request, with the calls that it makes to other nodes and their handlers

@@ -11,6 +11,7 @@ use blkrepl_cluster::health::OpenFinding;
 use super::mirrors::{self, is_standby, mirror_of};
 use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
+use crate::devices::DeviceTrouble;
 use crate::paths::{PathState, PathView};
 use crate::services::{InstanceView, ServiceState, ServiceView};
 use crate::storage::StorageView;
@@ -81,6 +82,25 @@ impl Judge<'_> {
             advice: advice.into(),
         });
         &mut self.found[at]
+    }
+
+    fn devices(&mut self, node: &NodeView, kind: K) {
+        // A volume that is not served has a finding of its own.
+        let is_told = |it: &DeviceTrouble| {
+            let volume = it.volume.split('@').next().and_then(|name| self.status.volume(name));
+            kind == K::DeviceWaits && volume.is_some_and(|volume| !volume.serving)
+        };
+        let mut all = node.troubled_devices.iter().filter(|it| it.kind == kind.word() && !is_told(it));
+        let Some(first) = all.next() else { return };
+        let others = Vec::from_iter(all.map(|it| &it.volume));
+        let more = if others.is_empty() { String::new() } else { format!(" (also: {})", listed(&others)) };
+        let name = &node.name;
+        self.add(
+            kind,
+            name,
+            format!("on {name}, {}{more}", first.text),
+            format!("on {name}, {}", first.advice),
+        );
     }
 
     fn cluster(&mut self) {
@@ -177,14 +197,7 @@ impl Judge<'_> {
                 format!("a flush of the cluster state of {name} takes {ms} ms, which slows a failover");
             self.add(K::SlowStore, name, text, "give its `dir` a faster disk");
         }
-        if !node.keeperless.is_empty() {
-            let volumes = listed(&node.keeperless);
-            let text =
-                format!("{name} maps {volumes} without a keeper, so I/O has stopped, or stops at a failover");
-            let advice =
-                "there, repeat `blkrepl map`, or `blkrepl volume activate` for a guest; you need not unmount";
-            self.add(K::NoKeeper, name, text, advice);
-        }
+        DeviceTrouble::KINDS.into_iter().for_each(|kind| self.devices(node, kind));
         if node.lacks_sentry {
             let text = format!(
                 "{name} has no sentry, so a failover after a crash of its process waits for the lease"

@@ -117,7 +117,11 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::TwoWriters => volume.grants = from_value(json!({"writers": ["n1", "n2"]})).unwrap(),
         K::ClientCertificate => status.tls.ending_clients.push("web1".into()),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
-        K::NoKeeper => nodes[0].keeperless = vec!["v00".into()],
+        K::NoKeeper | K::DeviceWaits | K::DeviceWarning => {
+            let trouble =
+                json!({"volume": "v00", "kind": kind.word(), "text": "v00 is unwell", "advice": "map it"});
+            nodes[0].troubled_devices.push(from_value(trouble).unwrap());
+        }
         K::NoSentry => nodes[0].lacks_sentry = true,
         K::Unfinished => {
             let fill = json!({"source": "0".repeat(32), "what": "a copy of db@monday", "is_finished": false});

@@ -1,13 +1,17 @@
 //! Allows one keeper for each volume, and tells whether it runs.
 
+use std::collections::BTreeSet;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blkrepl_host::node_dir::{self, DirLock};
+use blkrepl_host::system_text;
 
 use super::{end_of, read};
+
+const SOCKET_PREFIX: &str = "blkrepl-map/";
 
 fn lock_of(volume: &str) -> String {
     format!("{volume}.pid")
@@ -59,7 +63,7 @@ pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
         other => other.context("`blkrepl map` needs root")?,
     };
     let lock = KeeperLock { dir: dir.into(), volume: volume.into(), file, _name: None };
-    let Ok(address) = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}")) else {
+    let Ok(address) = SocketAddr::from_abstract_name(format!("{SOCKET_PREFIX}{volume}")) else {
         // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
         return Ok(lock);
     };
@@ -74,7 +78,7 @@ pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
                 ),
                 // Any user can bind an abstract name, but only root can keep a device, so this holder is not a keeper.
                 _ => tracing::warn!(
-                    "another user has bound @blkrepl-map/{volume}, so a keeper in a container goes unnoticed"
+                    "another user has bound @{SOCKET_PREFIX}{volume}, so a keeper in a container goes unnoticed"
                 ),
             }
             None
@@ -89,11 +93,17 @@ fn owner(address: &SocketAddr) -> Option<(u32, u32)> {
     blkrepl_reactor::ublk::peer(&UnixStream::connect_addr(address).ok()?)
 }
 
-/// The volumes and snapshots whose keeper has ended without an unmap.
-pub(crate) fn abandoned(dir: &Path) -> impl Iterator<Item = String> {
-    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let volumes = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".json")?.to_owned()));
-    volumes.filter(|volume| node_dir::is_abandoned(dir, &lock_of(volume)))
+/// Whether the volume's keeper has ended; `None` if its file is lost, or lies in another /run.
+pub(crate) fn is_abandoned(dir: &Path, volume: &str) -> Option<bool> {
+    node_dir::is_abandoned(dir, &lock_of(volume))
+}
+
+/// The volumes that have a keeper, whichever /run that uses. `None` without udev, as in a container, whose network
+/// namespace may not be the keepers'.
+pub(crate) fn announced() -> Option<BTreeSet<String>> {
+    let sockets = Path::new("/run/udev").exists().then(|| system_text::read("/proc/net/unix"))?.ok()?;
+    let volume = |line: &str| Some(line.split_once(" @")?.1.strip_prefix(SOCKET_PREFIX)?.to_owned());
+    Some(sockets.lines().filter_map(volume).collect())
 }
 
 /// The process id of the volume's keeper, if one is running.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use blkrepl_api::devices::DeviceTrouble;
 use blkrepl_cluster::service::lease_end;
 use blkrepl_cluster::{ClusterState, LeaseSnapshot, VolumeRecord};
 use blkrepl_core::types::{Incarnation, LogIndex, Member, VolumeId};
@@ -36,8 +37,8 @@ pub(crate) struct Cluster {
     pub paths: Paths,
     /// The sentry ends again and again, or cannot be started.
     pub lacks_sentry: AtomicBool,
-    /// The volumes and snapshots whose devices on this machine have no keeper.
-    pub keeperless: Mutex<Vec<String>>,
+    /// The devices of this machine that need an operator.
+    pub troubled_devices: Mutex<Vec<DeviceTrouble>>,
     stopping: AtomicBool,
     last_probe: quorum::LastProbe,
     /// Answers the calls to this node. Weak, because the responder holds the cluster.
@@ -56,7 +57,7 @@ impl Cluster {
             control,
             paths,
             lacks_sentry: AtomicBool::new(false),
-            keeperless: Mutex::default(),
+            troubled_devices: Mutex::default(),
             stopping: AtomicBool::new(false),
             last_probe: quorum::LastProbe::default(),
             responder: OnceLock::new(),

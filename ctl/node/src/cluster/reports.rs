@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::Traffic;
+use blkrepl_api::devices::DeviceTrouble;
 use blkrepl_api::paths::RouteView;
 use blkrepl_api::protection::PointsSummary;
 use blkrepl_api::security::NodeTlsView;
@@ -103,9 +104,9 @@ pub(crate) struct OwnReplicas {
     /// The node's sentry ends again and again, or cannot be started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_sentry: bool,
-    /// The volumes and snapshots whose devices on the node's machine have no keeper.
+    /// The devices of the node's machine that need an operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub keeperless: Vec<String>,
+    pub troubled_devices: Vec<DeviceTrouble>,
 }
 
 /// What a node knows of the link of a mirror. It is lost when the node stops.

@@ -134,7 +134,7 @@ impl Operations {
             replicas,
             run: Some(self.cluster.incarnation()),
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
-            keeperless: crate::lock(&self.cluster.keeperless).clone(),
+            troubled_devices: crate::lock(&self.cluster.troubled_devices).clone(),
             capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),

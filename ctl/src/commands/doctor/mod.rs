@@ -90,7 +90,8 @@ fn of_cluster(mut survey: Survey) -> Report {
         }
     }
     let mut found = cluster::judge(&survey);
-    devices::judge(&mut found);
+    let asked = survey.status.nodes.iter().find(|node| node.name == survey.status.asked);
+    devices::judge(&mut found, asked.map_or(&[], |node| &node.troubled_devices));
     Report::new(Some(survey.status.asked.clone()), found, survey.nodes)
 }
 
@@ -99,7 +100,7 @@ fn of_this_machine(
     config: Option<Result<config::NodeConfig, ConfigError>>,
 ) -> anyhow::Result<Report> {
     let mut found = Findings::default();
-    devices::judge(&mut found);
+    devices::judge(&mut found, &[]);
     let config = config.map(|read| {
         let refused = |error: ConfigError| {
             found.problem(

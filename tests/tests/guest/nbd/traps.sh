@@ -258,6 +258,7 @@ other_lineage() {
     within 20 test -S "$home/$second/admin.sock"
     within 30 forced "$second"
     within 30 lineage_is_told
+    within 30 eval "[[ \$(blkrepl --admin $home/n3/admin.sock health --json) == *'waits: '*'another lineage'* ]]"
     [ "$(blkrepl mapped --json | jq -r '.[0].primary')" = null ] || die "it goes on"
     unmap --force >/dev/null
     start_node "$first"

@@ -3,8 +3,9 @@ export BLKREPL_ADMIN=$home/n3/admin.sock
 route() { within 40 mapping ".primary != null and .route == \"$1\""; }
 move() { settled && quick 30 blkrepl move $volume --to "$(other "$(primary_of n3)")" >&2; }
 no_device() { [ -z "$(ls /sys/class/ublk-char)" ] && [ "$(blkrepl mapped --json)" = '[]' ]; }
-# new_primary SETTINGS [WRAPPER...]: restarts the secondary with more settings, and makes it the primary. Sets $name, and
-# $holder to its process.
+warns() { [[ $(blkrepl health --json) == *"$device of volume $volume $1"* ]]; }
+# new_primary SETTINGS [WRAPPER...]: restarts the secondary with more settings, and makes it the primary. Sets $name,
+# and $holder to its process.
 new_primary() {
     name=$(other "$(primary_of n3)")
     kill -KILL "$(node_pid "$name")"
@@ -27,15 +28,16 @@ routes() {
     map --only-relay --block-size 512
     start_counting
     works keeper
+    kill -STOP "$keeper"
+    within 30 warns 'gets no answers'
     lose_keeper
     map
     works direct
     lose_keeper
     counts
-    warns() { [[ $(blkrepl health) == *"maps $volume without a keeper"* ]]; }
-    within 30 warns
+    within 30 warns 'has no keeper'
     map
-    within 30 eval '! warns'
+    within 30 eval "! warns ''"
     move
     works node
     move
@@ -218,6 +220,10 @@ run_is_lost_or_full() {
     within 10 awk '{ exit $2 < 1 }' "/sys/block/${device#/dev/}/inflight"
     umount --lazy /run/blkrepl
     rm -r /run/blkrepl
+    # What udev would have made.
+    mkdir -p /run/udev /dev/blkrepl && ln -s "$device" /dev/blkrepl/$volume
+    within 30 warns 'has no keeper, and its files'
+    rm -r /run/udev /dev/blkrepl
     quick 30 blkrepl unmap $volume --force >&2
     ! wait $writer || die "the write has succeeded"
     start_node "$name"
@@ -240,6 +246,7 @@ grows() {
     blkrepl volume resize $volume --size 80MiB | grep 'mapped again' >&2
     if [[ $(uname -r) == 6.12.* ]]; then
         within 20 mapping '.warning | test("map it again")'
+        within 30 warns 'has a warning: the volume has grown'
         mapping '.reconnects == 0'
         unmap >&2
         map

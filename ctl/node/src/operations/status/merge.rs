@@ -100,11 +100,11 @@ impl Gathered<'_> {
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
             lacks_sentry: self.state.level >= FindingKind::NoSentry.level()
                 && self.answers.get(&n.id).is_some_and(|a| a.lacks_sentry),
-            keeperless: self
+            troubled_devices: self
                 .answers
                 .get(&n.id)
                 .filter(|_| self.state.level >= FindingKind::NoKeeper.level())
-                .map(|a| a.keeperless.clone())
+                .map(|a| a.troubled_devices.clone())
                 .unwrap_or_default(),
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }

@@ -108,6 +108,8 @@ finding_kinds! {
     NoZone = "no_zone", Warn, Node, Risk, "no zone";
     HostSilent = "host_silent", Warn, Volume, Fact, "writer silent";
     NoKeeper = "no_keeper", Warn, Node, Fact, "no keeper";
+    DeviceWaits = "device_waits", Warn, Node, Fact, "device waits";
+    DeviceWarning = "device_warning", Warn, Node, Fact, "device warning";
     TwoWriters = "two_writers", Warn, Volume, Fact, "two writers";
     ClientCertificate = "client_certificate", Warn, Cluster, Risk, "client certificate ends";
     MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
@@ -205,6 +207,8 @@ impl FindingKind {
                 | Self::HostSilent
                 | Self::TwoWriters
                 | Self::NoKeeper
+                | Self::DeviceWaits
+                | Self::DeviceWarning
                 | Self::ClientCertificate
         ) {
             return Level::FLEET;
