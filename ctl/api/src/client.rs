@@ -35,7 +35,7 @@ pub enum ClientError {
     /// The connection failed, usually because no node listens on the socket.
     #[error(
         "cannot reach a node at admin socket {socket}: {source}; is it running? `systemctl start blkrepl` \
-        starts it; --admin SOCKET names another socket"
+        starts it, and a restart replaces a deleted socket; --admin SOCKET names another socket"
     )]
     Connect {
         /// The socket.

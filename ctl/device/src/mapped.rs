@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use blkrepl_api::devices::DeviceTrouble;
 use blkrepl_api::size::bytes;
 use blkrepl_api::table;
 use blkrepl_host::mounts;
@@ -68,9 +69,9 @@ pub(crate) fn record_of(mapped: &Mapped, mounts: &Mounts) -> record::KeeperRecor
     record
 }
 
-/// `blkrepl mapped` as a table.
-pub fn table(all: &[MappedView]) -> String {
-    if all.is_empty() {
+/// `blkrepl mapped` as a table, and the devices of which too much is `lost` for a row.
+pub fn table(all: &[MappedView], lost: &[DeviceTrouble]) -> String {
+    if all.is_empty() && lost.is_empty() {
         return "No volume is mapped on this machine. Map one with: blkrepl map VOLUME\n".to_owned();
     }
     let row = |m: &MappedView| {
@@ -101,6 +102,7 @@ pub fn table(all: &[MappedView]) -> String {
     for (volume, warning) in all.iter().filter_map(|m| Some((&m.volume, m.record.warning.as_ref()?))) {
         text += &format!("{volume}: {warning}\n");
     }
+    text.extend(lost.iter().map(|it| format!("{}: {}\n", it.text, it.advice)));
     text
 }
 

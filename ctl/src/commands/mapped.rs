@@ -24,6 +24,9 @@ impl MappedCommand {
             return invocation.print(&json!({"volume": volume}), || volume.clone());
         }
         let all = blkrepl_device::mapped()?;
-        invocation.print(&all, || blkrepl_device::table(&all))
+        invocation.print(&all, || {
+            let lost = Vec::from_iter(blkrepl_device::trouble::lost().map(|sign| sign.trouble));
+            blkrepl_device::table(&all, &lost)
+        })
     }
 }

@@ -55,9 +55,9 @@ pub(super) fn link(export: &str) -> PathBuf {
     Path::new(LINK_DIR).join(export)
 }
 
-/// True if a service, a unit or an operator has mapped the volume here.
+/// True if a service, a unit or an operator has mapped the volume here, or if the files of its device are lost.
 pub fn is_mapped_otherwise(export: &str) -> bool {
-    Slot::at(export).record().is_none() && live_device(export).is_some()
+    Slot::at(export).record().is_none() && (live_device(export).is_some() || crate::ublk::has_disk(export))
 }
 
 fn live_device(export: &str) -> Option<PathBuf> {

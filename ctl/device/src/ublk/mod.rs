@@ -18,7 +18,7 @@ use anyhow::{Result, anyhow, ensure};
 use blkrepl_reactor::ublk::Control;
 
 pub(crate) use self::device::UblkDevice;
-pub(crate) use self::removal::{remove, remove_unknown};
+pub(crate) use self::removal::{has_disk, remove, remove_unknown};
 pub use self::stand_in::keep_at_shutdown;
 use crate::linux::{is_at_least, load_module};
 

@@ -6,7 +6,7 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use blkrepl_host::ublk::CLASS_DIR;
 use blkrepl_host::users::Tree;
-use blkrepl_reactor::ublk::{Control, DeviceState, Order};
+use blkrepl_reactor::ublk::{Control, DeviceInfo, DeviceState, Order};
 
 use super::holder::{Holder, SILENCE_TIMEOUT};
 use crate::device::DeviceId;
@@ -51,22 +51,32 @@ pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Res
     steps().or_else(|error| if error.raw_os_error() == Some(libc::ENODEV) { Ok(()) } else { Err(error) })
 }
 
+/// Asks the kernel for the device of a volume.
+fn find(volume: &str) -> Option<(Control, DeviceInfo)> {
+    let entries = fs::read_dir(CLASS_DIR).into_iter().flatten();
+    let indexes =
+        entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.strip_prefix("ublkc")?.parse().ok());
+    let mut control = Control::open().ok()?;
+    let info =
+        indexes.filter_map(|index| control.info(index).ok()).find(|info| info.mark == mark_of(volume))?;
+    Some((control, info))
+}
+
+/// True if the volume has a ublk disk, with or without an entry.
+pub(crate) fn has_disk(volume: &str) -> bool {
+    find(volume).is_some_and(|(_, info)| info.state != DeviceState::Dead)
+}
+
 /// Removes what the kernel has of a volume that does not count as mapped, and returns its index.
 ///
 /// # Errors
 /// The device has a disk, and `force` is not given. Its entry is in the /run of a container, or was deleted.
 pub(crate) fn remove_unknown(volume: &str, force: bool) -> Result<Option<u32>> {
-    let entries = fs::read_dir(CLASS_DIR).into_iter().flatten();
-    let indexes =
-        entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.strip_prefix("ublkc")?.parse().ok());
-    let Ok(mut control) = Control::open() else { return Ok(None) };
-    let found =
-        indexes.filter_map(|index| control.info(index).ok()).find(|info| info.mark == mark_of(volume));
-    let Some(info) = found else { return Ok(None) };
+    let Some((mut control, info)) = find(volume) else { return Ok(None) };
     ensure!(
         force || info.state == DeviceState::Dead,
-        "/dev/ublkb{} shows volume {volume}, but was mapped with another /run/blkrepl, as in a container. Unmap it \
-         there, or unmount it and type `blkrepl unmap {volume} --force`",
+        "/dev/ublkb{} shows volume {volume}, but was mapped with another /run/blkrepl, which is deleted or in a \
+         container. Unmap it there, or stop its users if you can and type `blkrepl unmap {volume} --force`",
         info.index
     );
     remove(&mut control, info.index, volume)?;

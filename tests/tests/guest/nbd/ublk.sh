@@ -223,6 +223,8 @@ run_is_lost_or_full() {
     # What udev would have made.
     mkdir -p /run/udev /dev/blkrepl && ln -s "$device" /dev/blkrepl/$volume
     within 30 warns 'has no keeper, and its files'
+    blkrepl mapped | grep "unmap $volume --force" >&2
+    refused 'without an activation' blkrepl volume deactivate $volume --admin $home/n1/admin.sock
     rm -r /run/udev /dev/blkrepl
     quick 30 blkrepl unmap $volume --force >&2
     ! wait $writer || die "the write has succeeded"
