@@ -66,6 +66,9 @@ pub(crate) trait FrontEnd {
     /// The device's state cannot be read.
     fn is_there(&self) -> io::Result<bool>;
 
+    /// Makes the files in /run again that the device has lost.
+    fn restore(&self) {}
+
     /// The device's request counters; `None` if they cannot be read.
     fn progress(&self) -> Option<RequestCounters>;
 

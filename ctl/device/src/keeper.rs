@@ -175,7 +175,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
                 lost = !self.reconnect(dead, interrupt)?;
                 continue;
             }
-            self.recorder.restore();
+            self.restore();
             self.look_ahead();
             let told = self.front.wait_dead(WATCH_INTERVAL)?;
             dead = self.is_dead(told);
@@ -186,6 +186,12 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         }
     }
 
+    /// Makes lost files in /run again.
+    fn restore(&mut self) {
+        self.front.restore();
+        self.recorder.restore();
+    }
+
     /// Gives the device a connection to the primary. `dead`: the device is known to have no connection. False if the
     /// keeper was interrupted, or the device is gone.
     fn reconnect(&mut self, mut dead: bool, interrupt: &Interrupt) -> anyhow::Result<bool> {
@@ -193,7 +199,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         let mut warnings = Throttle::new(WARNING_INTERVAL);
         self.recorder.searching();
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
-            self.recorder.restore();
+            self.restore();
             let found = self.locator.find();
             let gone = self.lost_snapshot(&found);
             let outdated = gone.is_none()

@@ -45,6 +45,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
     blkrepl_host::mounts::unmount_last();
     let dir = Path::new(RUN_DIR);
     let mut recorder = Recorder::locked(dir, &args.volume)?;
+    let _announced = record::announce(dir, &args.volume)?;
     let interrupt = Interrupt::install().context("cannot handle signals")?;
     let old = existing(args)?;
     let via = via(args, old.as_ref())?;

@@ -15,7 +15,7 @@ use blkrepl_nbd::ServerAddress;
 use serde::{Deserialize, Serialize};
 
 use self::lock::KeeperLock;
-pub(crate) use self::lock::{announced, is_abandoned, keeper};
+pub(crate) use self::lock::{announce, announced, is_abandoned, keeper};
 use crate::device::DeviceIdentity;
 
 /// Where keepers leave their records and locks.
@@ -97,27 +97,22 @@ pub(crate) struct Recorder {
     ready: bool,
     /// The last write has failed.
     failed: bool,
-    lock: Option<KeeperLock>,
+    lock: KeeperLock,
 }
 
 impl Recorder {
-    /// Creates the recorder of a volume in an existing directory. It continues from an earlier keeper's record.
-    pub(crate) fn new(dir: &Path, volume: &str) -> Self {
-        let record = read(dir, volume).unwrap_or_default();
-        Self { file: file_of(dir, volume), record, ready: false, failed: false, lock: None }
-    }
-
-    /// The same for the one keeper of a volume.
+    /// Creates the recorder for the one keeper of a volume. It continues from an earlier keeper's record.
     ///
     /// # Errors
     /// Another keeper runs, or the lock cannot be made.
     pub(crate) fn locked(dir: &Path, volume: &str) -> anyhow::Result<Self> {
-        Ok(Self { lock: Some(lock::lock(dir, volume)?), ..Self::new(dir, volume) })
+        let (lock, record) = (lock::lock(dir, volume)?, read(dir, volume).unwrap_or_default());
+        Ok(Self { file: file_of(dir, volume), record, ready: false, failed: false, lock })
     }
 
     /// Makes the files again after /run was cleared or full.
     pub(crate) fn restore(&mut self) {
-        self.lock.iter_mut().for_each(KeeperLock::restore);
+        self.lock.restore();
         if self.failed || !self.file.exists() {
             self.write();
         }
@@ -327,7 +322,7 @@ mod tests {
     fn what_is_recorded_can_be_read_by_others_and_is_carried_on() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path(), "vol0"), None);
-        let mut recorder = Recorder::new(dir.path(), "vol0");
+        let mut recorder = Recorder::locked(dir.path(), "vol0").unwrap();
         let target = ServerAddress::Tcp { host: "n1".into(), port: 5 };
         recorder.connected(&target, Some(&target));
         recorder.searching();
@@ -336,7 +331,8 @@ mod tests {
         assert_eq!((record.primary, record.waiting.as_deref()), (None, Some("no node answers")));
         recorder.connected(&target, Some(&target));
         recorder.reconnected(Duration::from_millis(40));
-        let mut next = Recorder::new(dir.path(), "vol0");
+        drop(recorder);
+        let mut next = Recorder::locked(dir.path(), "vol0").unwrap();
         next.reconnected(Duration::from_millis(60));
         let record = read(dir.path(), "vol0").unwrap();
         assert_eq!((record.reconnects, record.last_reconnect_ms), (2, Some(60)));
@@ -347,17 +343,17 @@ mod tests {
 
     #[test]
     fn a_record_outlasts_a_lost_directory_and_one_that_takes_no_new_file() {
-        let (run, volume) = (tempfile::tempdir().unwrap(), format!("lost-{}", std::process::id()));
+        let (run, volume) = (tempfile::tempdir().unwrap(), "vol0");
         let dir = run.path().join("map");
-        let mut recorder = Recorder::locked(&dir, &volume).unwrap();
+        let mut recorder = Recorder::locked(&dir, volume).unwrap();
         recorder.waiting("a long reason", true);
         std::fs::remove_dir_all(&dir).unwrap();
         recorder.restore();
-        assert_eq!(keeper(&dir, &volume), Some(std::process::id()));
-        assert_eq!(read(&dir, &volume).as_ref(), Some(recorder.last()));
+        assert_eq!(keeper(&dir, volume), Some(std::process::id()));
+        assert_eq!(read(&dir, volume).as_ref(), Some(recorder.last()));
         std::fs::create_dir(recorder.file.with_extension("new")).unwrap();
         recorder.waiting("short", false);
-        assert_eq!(read(&dir, &volume).as_ref(), Some(recorder.last()));
+        assert_eq!(read(&dir, volume).as_ref(), Some(recorder.last()));
     }
 
     #[test]

@@ -309,7 +309,7 @@ fn with_keeper_of(
     let state = Arc::new(Mutex::new(DeviceState::default()));
     let mut front = FakeDevice { identity, state: Arc::clone(&state) };
     let mut locator = Locator::new(name, session, cluster.targets.clone());
-    let mut recorder = Recorder::new(dir.path(), name);
+    let mut recorder = Recorder::locked(dir.path(), name).unwrap();
     let found = locator.find().unwrap();
     state.lock().unwrap().connection = Some(found.connection.try_clone().unwrap());
     thread::scope(|scope| {

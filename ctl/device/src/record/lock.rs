@@ -6,6 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context;
 use blkrepl_host::node_dir::{self, DirLock};
 use blkrepl_host::system_text;
 
@@ -23,9 +24,6 @@ pub(super) struct KeeperLock {
     dir: PathBuf,
     volume: String,
     file: DirLock,
-    /// An abstract socket named after the volume, which acts as a lock in the network namespace. A container that can
-    /// create NBD devices shares that namespace, even though it has its own `/run`.
-    _name: Option<UnixListener>,
 }
 
 impl KeeperLock {
@@ -41,12 +39,11 @@ impl KeeperLock {
     }
 }
 
-/// Makes the caller the one keeper of a volume on this machine.
+/// Makes the caller the one keeper of a volume among the processes that share `dir`.
 ///
 /// # Errors
 /// Another keeper runs, or a file cannot be created. The message names the process or the file.
 pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
-    use anyhow::Context;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     // The keeper of a device that has just been unmapped is about to end.
     let is_ending = |_: &u32| {
@@ -62,13 +59,21 @@ pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
         ),
         other => other.context("`blkrepl map` needs root")?,
     };
-    let lock = KeeperLock { dir: dir.into(), volume: volume.into(), file, _name: None };
+    Ok(KeeperLock { dir: dir.into(), volume: volume.into(), file })
+}
+
+/// Binds an abstract socket named after the volume, which acts as a lock in the network namespace. A container that can
+/// create NBD devices shares that namespace, even though it has its own `dir`.
+///
+/// # Errors
+/// Another keeper runs.
+pub(crate) fn announce(dir: &Path, volume: &str) -> anyhow::Result<Option<UnixListener>> {
     let Ok(address) = SocketAddr::from_abstract_name(format!("{SOCKET_PREFIX}{volume}")) else {
         // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
-        return Ok(lock);
+        return Ok(None);
     };
-    let name = match UnixListener::bind_addr(&address) {
-        Ok(name) => Some(name),
+    match UnixListener::bind_addr(&address) {
+        Ok(name) => Ok(Some(name)),
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             match owner(&address) {
                 Some((pid, uid)) if uid == 0 || uid == rustix::process::geteuid().as_raw() => anyhow::bail!(
@@ -81,11 +86,10 @@ pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
                     "another user has bound @{SOCKET_PREFIX}{volume}, so a keeper in a container goes unnoticed"
                 ),
             }
-            None
+            Ok(None)
         }
-        Err(error) => return Err(error).context("cannot tell other keepers that this one is there"),
-    };
-    Ok(KeeperLock { _name: name, ..lock })
+        Err(error) => Err(error).context("cannot tell other keepers that this one is there"),
+    }
 }
 
 /// The pid and uid of the process that listens at an address. The pid is 0 if the process is in another PID namespace.
@@ -115,31 +119,26 @@ pub(crate) fn keeper(dir: &Path, volume: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// A name that no other test, and no other run of this one, uses.
-    fn volume(test: &str) -> String {
-        format!("{test}-{}", std::process::id())
-    }
-
     #[test]
     fn one_keeper_keeps_a_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let (one, other) = (volume("one"), volume("other"));
-        let held = lock(dir.path(), &one).unwrap();
-        assert_eq!(keeper(dir.path(), &one), Some(std::process::id()));
-        assert!(lock(dir.path(), &one).is_err());
-        lock(dir.path(), &other).unwrap();
+        let held = lock(dir.path(), "one").unwrap();
+        assert_eq!(keeper(dir.path(), "one"), Some(std::process::id()));
+        assert!(lock(dir.path(), "one").is_err());
+        lock(dir.path(), "other").unwrap();
         drop(held);
-        assert_eq!(keeper(dir.path(), &one), None);
+        assert_eq!(keeper(dir.path(), "one"), None);
     }
 
     #[test]
     fn a_keeper_with_another_run_directory_is_a_second_one_as_well() {
         let (here, container) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let volume = volume("shared");
-        let held = lock(here.path(), &volume).unwrap();
-        let refused = lock(container.path(), &volume).unwrap_err().to_string();
+        // No other run of this test uses that name.
+        let volume = format!("shared-{}", std::process::id());
+        let held = announce(here.path(), &volume).unwrap();
+        let refused = announce(container.path(), &volume).unwrap_err().to_string();
         assert!(refused.contains(&format!("process {}", std::process::id())), "{refused}");
         drop(held);
-        lock(container.path(), &volume).unwrap();
+        announce(container.path(), &volume).unwrap();
     }
 }

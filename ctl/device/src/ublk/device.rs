@@ -129,21 +129,9 @@ impl UblkDevice {
         let file = File::options().read(true).write(true).open(format!("/dev/ublkc{}", self.id.index))?;
         // While the file is open, the index cannot pass to another device.
         self.is_there()?.then_some(()).ok_or(io::ErrorKind::NotFound)?;
+        self.restore();
         let _may_be_the_first = fs::remove_file(self.entry.socket());
         Ok((file, UnixListener::bind(self.entry.socket())?))
-    }
-
-    /// Writes the entry again if it is lost.
-    fn restore_entry(&self) {
-        let DeviceIdentity { volume, .. } = &self.identity;
-        if self.entry.identity().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-            && stamp(self.id.index).is_ok_and(|now| now == self.stamp)
-            && self.entry.create(&self.identity.to_string(), mark_of(volume)).is_ok()
-        {
-            tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
-            self.entry.save_command();
-        }
-        self.holder.iter().for_each(|holder| self.restore_socket(holder));
     }
 
     /// Replaces a lost socket, if `holder` has the queue.
@@ -250,11 +238,19 @@ impl FrontEnd for UblkDevice {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             now => now? == self.stamp,
         };
-        let is_there = exists && !record::has_ended(RUN_DIR.as_ref(), &self.identity);
-        if is_there {
-            self.restore_entry();
+        Ok(exists && !record::has_ended(RUN_DIR.as_ref(), &self.identity))
+    }
+
+    fn restore(&self) {
+        let DeviceIdentity { volume, .. } = &self.identity;
+        if self.entry.identity().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            && stamp(self.id.index).is_ok_and(|now| now == self.stamp)
+            && self.entry.create(&self.identity.to_string(), mark_of(volume)).is_ok()
+        {
+            tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
+            self.entry.save_command();
         }
-        Ok(is_there)
+        self.holder.iter().for_each(|holder| self.restore_socket(holder));
     }
 
     fn progress(&self) -> Option<RequestCounters> {
