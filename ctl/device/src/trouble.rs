@@ -45,12 +45,16 @@ pub fn signs() -> Vec<Sign> {
     let (mounts, lacks_keeper) = (Mounts::new(blkrepl_host::mounts::everywhere), keeper_check());
     let all = device::all().unwrap_or_default();
     let live = all.iter().filter(|it| !record::has_ended(Path::new(RUN_DIR), &it.identity));
-    live.flat_map(|it| signs_of(it, &mounts, lacks_keeper(&it.identity.volume))).chain(lost()).collect()
+    let signs = live.flat_map(|it| signs_of(it, &mounts, lacks_keeper(&it.identity.volume)));
+    signs.chain(lost_by(&lacks_keeper)).collect()
 }
 
 /// The ublk devices that no keeper can take over, because their entry is lost.
 pub fn lost() -> impl Iterator<Item = Sign> {
-    let lacks_keeper = keeper_check();
+    lost_by(keeper_check())
+}
+
+fn lost_by(lacks_keeper: impl Fn(&str) -> bool) -> impl Iterator<Item = Sign> {
     let is_lost = move |(id, volume): &(DeviceId, String)| {
         matches!(device::identity(*id), Ok(None)) && lacks_keeper(volume)
     };

@@ -110,8 +110,12 @@ fn run_keeper(kept: &mut Kept) -> io::Result<()> {
                 noted.unwrap_or_else(|why| tracing::warn!("cannot write to {}: {why}", slot.dir.display()));
             }
         });
+        let mut looked = Instant::now();
         while kept.is_wanted() && keeper.try_wait()?.is_none() {
-            let _is_tried_again = kept.restore();
+            if kept.device.is_none() || looked.elapsed() >= WATCH_INTERVAL {
+                let _is_tried_again = kept.restore();
+                looked = Instant::now();
+            }
             sleep(RETRY_INTERVAL * 2);
         }
         keeper.kill().and_then(|()| keeper.wait()).map(drop)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blkrepl_api::health::FindingKind;
 use blkrepl_device::trouble::{self, Sign, SignAges};
 use blkrepl_host::task;
 use blkrepl_nbd::split_export;
@@ -10,7 +11,7 @@ use blkrepl_nbd::split_export;
 use crate::cluster::Cluster;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while there is a finding, so that it ends with its cause.
+/// The same while a device waits or has no keeper, so that the finding ends with its cause.
 const TROUBLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn watch(cluster: Arc<Cluster>) {
@@ -25,7 +26,9 @@ pub(crate) async fn watch(cluster: Arc<Cluster>) {
         };
         signs.retain(is_of_this_cluster);
         let lasting = ages.lasting(signs, Instant::now());
-        pause = if lasting.is_empty() { LOOK_INTERVAL } else { TROUBLE_INTERVAL };
+        // A warning may stand for weeks.
+        let is_calm = lasting.iter().all(|it| it.kind == FindingKind::DeviceWarning.word());
+        pause = if is_calm { LOOK_INTERVAL } else { TROUBLE_INTERVAL };
         *crate::lock(&cluster.troubled_devices) = lasting;
     }
 }
