@@ -11,6 +11,7 @@ pub(crate) mod blank;
 pub(crate) mod clone;
 pub(crate) mod doctor;
 pub(crate) mod events;
+mod failover;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod hosts;

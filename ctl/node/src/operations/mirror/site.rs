@@ -34,7 +34,8 @@ use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::wall_seconds;
 use crate::operations::Operations;
-use crate::operations::snapshot::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, call};
+use crate::operations::failover::RETRY_INTERVAL;
+use crate::operations::snapshot::primary::{FAILOVER_TIMEOUT, call};
 use crate::operations::snapshot::{
     inventory, make, mirror_point_name, on_all, reserve_missing_space, written_since,
 };

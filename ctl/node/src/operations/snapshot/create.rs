@@ -16,11 +16,12 @@ use super::delete::remove;
 use super::find_volumes;
 use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
-use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
+use super::primary::FAILOVER_TIMEOUT;
 use super::standby::keep_recovery;
 use crate::cluster::lookup::{check_level, check_open};
 use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
+use crate::operations::failover::{RETRY_INTERVAL, may_pass};
 use crate::operations::outcome::done;
 use crate::operations::volume::snapshot_space;
 

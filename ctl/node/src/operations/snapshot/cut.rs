@@ -8,9 +8,10 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::NewPoint;
 
-use super::primary::{call_each, may_pass};
+use super::primary::call_each;
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::{Cluster, calls};
+use crate::operations::failover::may_pass;
 
 /// Empties the caches of the volumes' disks, so that the first writes after a cut need not wait for that. Fails for a
 /// group in which a volume hangs, because the cut would hold the writes of the other volumes in vain.

@@ -12,21 +12,14 @@ use crate::cluster::Cluster;
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::calls::{self, Call};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::operations::Operations;
+use crate::operations::{Operations, failover};
 
 /// How long a step of an operation is repeated while a volume's primary changes or is busy. Three such steps fit into
 /// the time for which a client waits.
 pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between two tries.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// True if another try may succeed without an operator's help.
-pub(super) fn may_pass(refusal: &Refusal) -> bool {
-    matches!(refusal.kind, RefusalKind::Unreachable | RefusalKind::Uncertain | RefusalKind::NotInSync)
-}
 
 /// Calls the primary of each volume at the same time, and repeats a call for up to `timeout` while its failure [may
-/// pass](may_pass). The results are in the order of the volumes.
+/// pass](failover::may_pass). The results are in the order of the volumes.
 pub(super) async fn call_each<C: Call + Clone + Sync>(
     cluster: &Arc<Cluster>,
     volumes: &[&VolumeRecord],
@@ -63,18 +56,7 @@ pub(crate) async fn call<C: Call + Clone + Sync>(
     timeout: Duration,
     call: C,
 ) -> Result<C::Answer, Refusal> {
-    let give_up = Instant::now() + timeout;
-    loop {
-        let refusal = match call_once(cluster, volume, call.clone()).await {
-            Err(refusal) if may_pass(&refusal) && Instant::now() < give_up => refusal,
-            result => return result,
-        };
-        // Without a quorum no other primary comes.
-        if let Err(lost) = cluster.check_current().await {
-            return Err(refusal.reworded(|why| format!("{why}; {lost}")));
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
+    failover::retry(cluster, Instant::now() + timeout, || call_once(cluster, volume, call.clone())).await
 }
 
 async fn call_once<C: Call>(cluster: &Cluster, volume: VolumeId, call: C) -> Result<C::Answer, Refusal> {

@@ -17,11 +17,10 @@ use crate::cluster::Cluster;
 use crate::cluster::calls::payload::ReadingHosts;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::operations::Operations;
+use crate::operations::{Operations, failover};
 
 /// How long a deletion waits for a primary that knows its readers.
 const READERS_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ends the idle activations of volumes and their snapshots, or `only` of one snapshot of each. Fails if a guest has
 /// such a device open, or may have.
@@ -71,21 +70,18 @@ async fn check_no_reader(
 ) -> Result<(), Refusal> {
     let deadline = Instant::now() + READERS_TIMEOUT;
     for VolumeRecord { id, name, .. } in volumes {
-        let is_certain = loop {
-            match is_unread(cluster, *id, only, silent).await {
-                Ok(false) | Err(Refusal { kind: RefusalKind::Unreachable | RefusalKind::Uncertain, .. })
-                    if Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                result => break result?,
-            }
+        let unknown = || {
+            RefusalKind::NotInSync.with(format!(
+                "the primary cannot tell yet who reads from {name}; try again, or see `blkrepl why {name}`"
+            ))
         };
-        // An operator must be able to delete a volume that is never served again.
-        if !is_certain && only.is_some() {
-            return Err(RefusalKind::NotInSync.with(format!(
-                "the primary cannot tell yet who reads the snapshot; try again, or see `blkrepl why {name}`"
-            )));
+        let check =
+            || async { is_unread(cluster, *id, only, silent).await?.then_some(()).ok_or_else(unknown) };
+        match failover::retry(cluster, deadline, check).await {
+            // An operator must be able to delete a volume that is never served again. A wait that ends early, for
+            // lack of a quorum, has another text.
+            Err(why) if only.is_none() && why == unknown() => {}
+            result => result?,
         }
     }
     Ok(())
