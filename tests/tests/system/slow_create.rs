@@ -67,7 +67,8 @@ fn a_large_volume_gets_more_time_and_a_creation_that_timed_out_leaves_nothing() 
             create("3TiB")?.ok()
         })?;
         cluster.cli("n1", &["volume", "delete", "vol0", "--yes"])?.ok()?;
-        cluster.check_without_vol0()
+        // The replica first finishes its 3 GiB of checksums, which may take longer than the command waits.
+        wait_for("the removal of the files", SYNC_LIMIT, || cluster.check_without_vol0())
     });
     Ok(())
 }
