@@ -17,6 +17,9 @@ use crate::services::{InstanceView, ServiceState, ServiceView};
 use crate::storage::StorageView;
 use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView, VolumeView};
 
+/// The most different pieces of advice in one finding about devices.
+const DEVICE_ADVICE_MAX: usize = 3;
+
 /// Judges a cluster. `if_it_dies` is the forecast for the death of each node; `None` if there is none.
 pub fn judge(status: &StatusView, if_it_dies: Option<Losses>, accepted: Vec<Risk>) -> HealthView {
     judge_with_record(status, if_it_dies.map(|nodes| (nodes, Losses::new())), accepted, &[])
@@ -90,17 +93,27 @@ impl Judge<'_> {
             let volume = it.volume.split('@').next().and_then(|name| self.status.volume(name));
             kind == K::DeviceWaits && volume.is_some_and(|volume| !volume.serving)
         };
-        let mut all = node.troubled_devices.iter().filter(|it| it.kind == kind.word() && !is_told(it));
-        let Some(first) = all.next() else { return };
-        let others = Vec::from_iter(all.map(|it| &it.volume));
-        let more = if others.is_empty() { String::new() } else { format!(" (also: {})", listed(&others)) };
-        let name = &node.name;
-        self.add(
-            kind,
-            name,
-            format!("on {name}, {}{more}", first.text),
-            format!("on {name}, {}", first.advice),
-        );
+        let mut rest =
+            Vec::from_iter(node.troubled_devices.iter().filter(|it| it.kind == kind.word() && !is_told(it)));
+        let (mut texts, mut advice) = (Vec::new(), Vec::new());
+        while let Some(&first) = rest.first().filter(|_| texts.len() < DEVICE_ADVICE_MAX) {
+            let alike =
+                Vec::from_iter(rest.extract_if(.., |it| it.advice == first.advice).map(|it| &it.volume));
+            let is_all = texts.is_empty() && rest.is_empty();
+            let scope = if is_all { String::new() } else { format!("for {}: ", listed(&alike)) };
+            let more =
+                if alike.len() == 1 { String::new() } else { format!(" (also: {})", listed(&alike[1..])) };
+            texts.push(format!("{}{more}", first.text));
+            advice.push(format!("{scope}{}", first.advice));
+        }
+        if !rest.is_empty() {
+            texts.push(format!("`blkrepl mapped` shows {} more", rest.len()));
+        }
+        if !texts.is_empty() {
+            let [text, advice] =
+                [texts, advice].map(|parts| format!("on {}, {}", node.name, parts.join("; ")));
+            self.add(kind, &node.name, text, advice);
+        }
     }
 
     fn cluster(&mut self) {

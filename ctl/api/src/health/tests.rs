@@ -150,3 +150,20 @@ fn two_writers_are_only_a_note_until_they_are_on_record() {
         (Severity::Busy, Severity::Warn)
     );
 }
+
+#[test]
+fn each_device_gets_its_own_advice() {
+    let mut status = samples::with(Some(FindingKind::NoKeeper));
+    let devices = &mut status.nodes[0].troubled_devices;
+    for (volume, advice) in [("a", "unmap a"), ("b", "map it"), ("c", "unmap c"), ("d", "unmap d")] {
+        let mut next = devices[0].clone();
+        (next.volume, next.text, next.advice) = (volume.into(), format!("{volume} is lost"), advice.into());
+        devices.push(next);
+    }
+    let found = judge(&status, None, Vec::new()).findings.remove(0);
+    assert_eq!(
+        found.text,
+        "on n1, v00 is unwell (also: b); a is lost; c is lost; `blkrepl mapped` shows 1 more"
+    );
+    assert_eq!(found.advice, "on n1, for v00, b: map it; for a: unmap a; for c: unmap c");
+}
