@@ -119,8 +119,12 @@ impl Slot {
 
     /// True if `blkrepl unmap` has removed the device, whose number may be another volume's by now.
     pub(super) fn is_unmapped(&self) -> bool {
-        // The keeper's record alone may be lost.
-        self.device().is_some_and(|it| self.connection().is_none() && live_device(&self.export) != Some(it))
+        self.device().is_some_and(|it| !self.is_mapped_as(Some(&it)))
+    }
+
+    /// True if the volume has a keeper's record or, since the record alone may be lost, still has this device.
+    pub(super) fn is_mapped_as(&self, device: Option<&Path>) -> bool {
+        self.connection().is_some() || device.is_some() && live_device(&self.export).as_deref() == device
     }
 
     fn sysfs(&self) -> Option<PathBuf> {

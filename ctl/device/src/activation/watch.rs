@@ -36,6 +36,7 @@ pub fn keep(export: &str) -> Result<()> {
         while kept.slot.hold().map(|_held| kept.is_wanted() && !kept.slot.is_unmapped())? {
             run_keeper(&mut kept).context("cannot start `blkrepl map`")?;
             sleep(RETRY_INTERVAL);
+            kept.restore().unwrap_or_else(|why| tracing::warn!("cannot make lost files again: {why:#}"));
         }
         anyhow::Ok(())
     });
@@ -72,8 +73,8 @@ impl Kept {
     /// Makes the files again that the slot has lost.
     fn restore(&mut self) -> Result<()> {
         let (slot, lock) = (&self.slot, self.lock.metadata()?);
-        // Until the keeper has its files back, a slot would count as unmapped.
-        if slot.connection().is_none() {
+        // Until the keeper of a ublk device has its files back, the slot would count as unmapped.
+        if !slot.is_mapped_as(self.device.as_deref()) {
             return Ok(());
         }
         if lock.nlink() == 0 && lock.len() == 0 {

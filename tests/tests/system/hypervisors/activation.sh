@@ -29,6 +29,15 @@ fails sleep deactivate n1 b
 fails nosuch activate n2 nosuch
 fails ../a activate n2 ../a
 
+# A watcher loses its files and its keeper at once.
+watcher=$(n1 pgrep --full 'guest keep b$')
+n1 pkill -STOP --full 'guest keep b$'
+n1 rm -r /run/blkrepl/active/b
+n1 pkill -KILL --parent "$watcher"
+n1 pkill -CONT --full 'guest keep b$'
+soon n1 test -e /run/blkrepl/active/b/record.json
+soon n1 pgrep --parent "$watcher" --runstates S cat
+
 n1 blkrepl volume grant b --off
 fails 'volume grant b --to n1' activate n2 b --from n1
 n1 blkrepl volume grant b --to n1
