@@ -12,6 +12,7 @@ pub(crate) mod attachments;
 pub(crate) mod client_host;
 pub(crate) mod local_users;
 mod snapshots;
+mod tcp_owner;
 
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
