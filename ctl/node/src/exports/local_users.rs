@@ -11,15 +11,15 @@ use blkrepl_host::task;
 use blkrepl_nbd::LocalSocket;
 use tokio::net::TcpStream;
 
-use super::tcp_owner::owner;
+use super::tcp_owner::TcpOwners;
 use crate::access::{AccessGate, Caller, Rights};
 
 /// Decides which users of this machine may use NBD without a certificate.
 pub(crate) struct LocalUsers {
     operators: AccessGate,
     config: Arc<LiveConfig>,
-    /// Held while the socket lists are read, so that many connections occupy only one thread.
-    reading: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a search, so that many connections occupy only one thread.
+    owners: Arc<tokio::sync::Mutex<TcpOwners>>,
 }
 
 impl LocalUsers {
@@ -29,7 +29,7 @@ impl LocalUsers {
         Self {
             operators: AccessGate::new(move || live.admin_access.clone(), drop),
             config: Arc::clone(config),
-            reading: Arc::default(),
+            owners: Arc::default(),
         }
     }
 
@@ -61,11 +61,8 @@ impl LocalUsers {
 
     async fn caller_of(&self, stream: &TcpStream) -> Option<Caller> {
         let (client, server) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
-        let turn = Arc::clone(&self.reading).lock_owned().await;
-        let uid = task::spawn_blocking(move || {
-            let _turn = turn;
-            owner(client, server)
-        });
+        let mut owners = Arc::clone(&self.owners).lock_owned().await;
+        let uid = task::spawn_blocking(move || owners.find(client, server));
         Some(self.operators.caller_with(uid.await.ok()??).await)
     }
 }

@@ -1,28 +1,125 @@
 //! Finds the user at the other end of a TCP connection within this machine.
+//!
+//! The kernel is asked for that one socket (sock_diag(7)). Its tables in /proc are only the fallback: they grow with
+//! every closed connection, so clients that time out and retry make each search slower still.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
 /// The kernel's lists of TCP sockets. A socket for IPv6 may have an address of IPv4.
 const TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 /// How many times each socket table is read at most. A table that changes while it is read may omit a socket.
 const READINGS_MAX: usize = 3;
+/// A kernel without the module tcp_diag runs modprobe for every question, so it is asked only this often.
+const QUESTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The user whose socket at `client` is connected to `server`.
-pub(super) fn owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    let ends = [client, server].map(|end| (end.ip().to_canonical(), end.port()));
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const IPPROTO_TCP: u8 = 6;
+/// The length of `nlmsghdr`, and of that with `inet_diag_req_v2`.
+const HEADER_LEN: usize = 16;
+const QUESTION_LEN: u32 = 72;
+/// Offsets in `inet_diag_msg`.
+const PORTS_AT: usize = 4;
+const UID_AT: usize = 64;
+const INODE_AT: usize = 68;
+
+/// The address and port of a socket, and those of its peer.
+type Ends = [(IpAddr, u16); 2];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Socket {
+    OwnedBy(u32),
+    /// It has no inode, and is shown as root's.
+    Closed,
+}
+
+#[derive(Default)]
+pub(super) struct TcpOwners {
+    /// When the tables last had a socket that a question did not find.
+    missed: Option<Instant>,
+}
+
+impl TcpOwners {
+    /// The user whose socket at `client` is connected to `server`. May block.
+    pub(super) fn find(&mut self, client: SocketAddr, server: SocketAddr) -> Option<u32> {
+        let ends = ends_of(client, server);
+        self.missed.take_if(|at| at.elapsed() >= QUESTION_INTERVAL);
+        let answer = if self.missed.is_none() { ask(ends) } else { None };
+        let listed = || search_tables(ends).inspect(|_| _ = self.missed.get_or_insert_with(Instant::now));
+        match answer.or_else(listed)? {
+            Socket::OwnedBy(uid) => Some(uid),
+            Socket::Closed => None,
+        }
+    }
+}
+
+fn ends_of(own: SocketAddr, peer: SocketAddr) -> Ends {
+    [own, peer].map(|end| (end.ip().to_canonical(), end.port()))
+}
+
+/// `None` also if the kernel takes no such questions, or if the socket is bound to an interface.
+fn ask(ends: Ends) -> Option<Socket> {
+    let family = if ends[0].0.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ports = ends.map(|(_, port)| port.to_be_bytes()).concat();
+    let addresses = ends.map(|(ip, _)| match ip {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    });
+    let (no_sequence_or_sender, all_states, no_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let question = [
+        &QUESTION_LEN.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &no_sequence_or_sender,
+        &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0],
+        &all_states,
+        &ports,
+        addresses.as_flattened(),
+        &no_interface,
+        &no_cookie,
+    ];
+    let kernel = net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )
+    .ok()?;
+    // The kernel answers within this call.
+    net::send(&kernel, &question.concat(), SendFlags::empty()).ok()?;
+    let mut answer = [0; HEADER_LEN + INODE_AT + 4];
+    let (len, _) = net::recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
+    let field = |at: usize| answer[..len].get(HEADER_LEN + at..)?.first_chunk::<4>().copied();
+    // Without such a connection, the kernel describes any listener at that address, whose peer has port 0.
+    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() || ports != field(PORTS_AT)? {
+        return None;
+    }
+    Some(if field(INODE_AT)? == [0; 4] {
+        Socket::Closed
+    } else {
+        Socket::OwnedBy(u32::from_ne_bytes(field(UID_AT)?))
+    })
+}
+
+fn search_tables(ends: Ends) -> Option<Socket> {
     TABLES.iter().cycle().take(TABLES.len() * READINGS_MAX).find_map(|table| {
         let mut lines = BufReader::new(File::open(table).ok()?).lines().map_while(Result::ok);
         lines.find_map(|line| owner_in(&line, ends))
     })
 }
 
-fn owner_in(line: &str, ends: [(IpAddr, u16); 2]) -> Option<u32> {
+fn owner_in(line: &str, ends: Ends) -> Option<Socket> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [_, own, other, _, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
-    // A socket that was closed has no inode, and is listed as root's.
-    if [address(own)?, address(other)?] == ends && inode != "0" { uid.parse().ok() } else { None }
+    if [address(own)?, address(other)?] != ends {
+        return None;
+    }
+    Some(if inode == "0" { Socket::Closed } else { Socket::OwnedBy(uid.parse().ok()?) })
 }
 
 /// Parses an address of `/proc/net/tcp`, such as `0100007F:2A39`: 32-bit words in native byte order, then the port.
@@ -45,16 +142,37 @@ mod tests {
 
     #[test]
     fn the_owner_of_a_connection_is_found_until_it_is_closed() {
+        // A machine may lack IPv6.
+        let others = ["[::1]:0", "[::ffff:127.0.0.1]:0"].into_iter().flat_map(TcpListener::bind);
+        for listener in others.chain([TcpListener::bind("127.0.0.1:0").unwrap()]) {
+            let (server, mut owners) = (listener.local_addr().unwrap(), TcpOwners::default());
+            let client = TcpStream::connect(server).unwrap();
+            let (_accepted, from) = listener.accept().unwrap();
+            // Root's 0 would also be found at a wrong offset.
+            let uid = std::os::unix::fs::fchown(&client, Some(7), None)
+                .map_or(rustix::process::geteuid().as_raw(), |()| 7);
+            let listed = || search_tables(ends_of(from, server));
+            assert_eq!(
+                (owners.find(from, server), listed()),
+                (Some(uid), Some(Socket::OwnedBy(uid))),
+                "{server}"
+            );
+            drop(client);
+            assert_eq!((owners.find(from, server), listed()), (None, Some(Socket::Closed)), "{server}");
+            assert_eq!(
+                owners.missed, None,
+                "the tables were read for {server}; does the kernel lack tcp_diag?"
+            );
+        }
+    }
+
+    #[test]
+    fn a_listener_does_not_stand_in_for_a_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = listener.local_addr().unwrap();
-        let client = TcpStream::connect(server).unwrap();
-        let (_accepted, from) = listener.accept().unwrap();
-        assert_eq!(owner(from, server), Some(rustix::process::geteuid().as_raw()));
-        let closed = "1: 0100007F:0001 0100007F:0002 05 00000000:00000000 03:00000F9F 00000000 0 0 0 3 0";
-        let ends = ["0100007F:0001", "0100007F:0002"].map(|text| address(text).unwrap());
-        assert_eq!(owner_in(closed, ends), None);
-        assert_eq!(owner_in(&closed.replace("0 0 0 3", "7 0 99 3"), ends), Some(7));
-        drop(client);
+        assert_eq!(
+            TcpOwners::default().find(listener.local_addr().unwrap(), ([127, 0, 0, 1], 1).into()),
+            None
+        );
     }
 
     #[test]
