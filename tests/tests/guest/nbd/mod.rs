@@ -99,6 +99,10 @@ on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
     step("vm_nbd_once", &format!("seed {seed}"));
     let mut script =
         Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
+    if way != Way::Nbd {
+        // On a slow host, three idle nodes take more than half of an emulated processor.
+        (script.cpus, script.limit) = (2, LIMIT * 2);
+    }
     script.limit += Duration::from_secs(seconds);
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 });

@@ -66,7 +66,7 @@ FAULTS=(kill_primary move_primary stop_primary blink_primary kill_keeper kill_ke
 cluster 64M
 modprobe nbd nbds_max=2
 map
-# Behind everything else: there is one processor, and the faults are to come soon.
+# Behind everything else: processors are scarce, and the faults are to come soon.
 nice -n 19 counters $device 6 /tmp/end >/tmp/said 2>&1 &
 counting=$!
 end=$((SECONDS + seconds)) faults='' count=0
