@@ -66,6 +66,10 @@ pub fn map(args: &MapArgs) -> Result<()> {
     let mut front;
     let keeper = match old {
         Some(mapped) => {
+            // If the record is lost, only the kernel can confirm `--read-only`.
+            if *recorder.last() == record::KeeperRecord::default() {
+                recorder.only_reads(args.read_only && mapped.id.number("ro") == Some(1));
+            }
             keeps_options(args, recorder.last())?;
             let locator = Locator::new(&args.volume, mapped.identity.session, seeds).with(access);
             front = driver.take_over(args, mapped)?;

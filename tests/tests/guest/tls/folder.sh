@@ -86,6 +86,10 @@ within 10 mapping '.relayed and .read_only'
 lose_keeper
 refused 'is mapped with --read-only' blkrepl map $volume "${secure[@]}"
 keep "${secure[@]}" --read-only
+lose_keeper
+rm /run/blkrepl/map/$volume.json
+keep "${secure[@]}" --read-only
+within 10 mapping .read_only
 dd status=none if="$device" bs=1M skip=8 count=4 iflag=direct | cmp - /tmp/large || die "it reads something else"
 unmap >/dev/null
 end_cluster
