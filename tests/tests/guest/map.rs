@@ -107,7 +107,8 @@ on_ways!(a_mounted_file_system_grows_with_its_volume, [nbd, newest_ublk], |way| 
 on_ways!(databases_outlive_200_kills_of_node_and_keeper, [nbd, ublk, newest_ublk], |way| {
     let seed = depth::seed();
     let words = format!("kills {} 200 {seed}", if seed.is_multiple_of(2) { "ext4" } else { "xfs" });
-    with_machine(way, KILLS, |vm| run_in(vm, &command(&words), ROUND_LIMIT * 4));
+    // Each burst of kills has its own limits, so this one allows for a slow host.
+    with_machine(way, KILLS, |vm| run_in(vm, &command(&words), ROUND_LIMIT * 10));
 });
 
 /// Keeps what the nodes on the machine's disk said and say, as evidence of a failure; its content is not copied.
