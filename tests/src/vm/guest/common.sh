@@ -73,6 +73,7 @@ cluster() {
 start_cluster() {
     # The machine of ublk is emulated, and too slow for the usual timing.
     [ $VIA = nbd ] || set -- "$1" --leases 5s --renew 1s --heartbeat 400ms --election 1500ms
+    : >/root/dev.log
     blkrepl dev --dir "$home" --size "$@" >/root/dev.log 2>&1 &
     dev=$!
     within 40 serves

@@ -169,6 +169,7 @@ last_of_its_namespace() {
     map --only-relay
     mkfs.ext4 -qF "$device"
     lose_keeper
+    : >/root/map.log
     unshare --mount blkrepl map $volume --only-relay --config $home/n1/node.toml &>/root/map.log &
     holder=$!
     within 20 is_mapped
