@@ -44,6 +44,11 @@ impl Script {
         }
     }
 
+    /// On a slow host, three idle nodes take more than half of an emulated processor, and the rest is too little.
+    fn with_resyncs(self) -> Self {
+        if self.way == Way::Nbd { self } else { Self { cpus: 2, limit: LIMIT * 2, ..self } }
+    }
+
     fn run(&self, programs: &[&Path]) -> Result<()> {
         let options = VmOptions { memory_mib: self.memory_mib, cpus: self.cpus, ..self.way.options()? };
         let mut vm = Vm::new(options)?;
@@ -90,7 +95,7 @@ fn nbd_client_by_ioctl_passes_what_blktests_checks() {
 }
 
 on_ways!(what_a_user_runs_into_ends_with_words, [nbd, ublk], |way| {
-    Script::new(way, "traps", "", include_str!("traps.sh")).test(&[]);
+    Script::new(way, "traps", "", include_str!("traps.sh")).with_resyncs().test(&[]);
 });
 
 on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
@@ -98,11 +103,8 @@ on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
     let (seed, seconds) = (depth::seed() % 32768, depth::rounds(5));
     step("vm_nbd_once", &format!("seed {seed}"));
     let mut script =
-        Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
-    if way != Way::Nbd {
-        // On a slow host, three idle nodes take more than half of an emulated processor.
-        (script.cpus, script.limit) = (2, LIMIT * 2);
-    }
+        Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"))
+            .with_resyncs();
     script.limit += Duration::from_secs(seconds);
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 });
