@@ -11,7 +11,7 @@
 //! args, errors, progress values of flags, error texts and progress lines of commands
 //! first_process          the parent of a node in a container
 //! console                printing that does not fail when the reader has exited
-//! memory, signals, task, random, kernel, system_text
+//! memory, signals, task, random, kernel, netlink, system_text
 //!                        small services of the kernel and the runtime
 //! ```
 
@@ -30,6 +30,7 @@ pub mod log;
 pub mod loops;
 pub mod memory;
 pub mod mounts;
+pub mod netlink;
 pub mod node_dir;
 pub mod progress;
 pub mod random;

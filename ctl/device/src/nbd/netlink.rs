@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use blkrepl_host::netlink::{NetlinkMessage, messages, u16_at, u32_at};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
@@ -17,11 +18,9 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of the receive buffer, and so the maximum size of a datagram from the kernel.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-const HEADER_LEN: usize = 16;
 const FAMILY_HEADER_LEN: usize = 4;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 
-const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLMSG_ERROR: u16 = 2;
 /// The flag bits in an attribute's type field.
@@ -85,32 +84,7 @@ pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 
 /// The `u32` value of the first attribute of type `kind`.
 pub(super) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
-    attribute(bytes, kind)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes))
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
-}
-
-/// One message of the kernel.
-struct NetlinkMessage<'a> {
-    kind: u16,
-    seq: u32,
-    body: &'a [u8],
-}
-
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkMessage<'_>> {
-    std::iter::from_fn(move || {
-        let len = usize::try_from(u32_at(bytes, 0)?).ok()?;
-        let (kind, seq) = (u16_at(bytes, 4)?, u32_at(bytes, 8)?);
-        let body = bytes.get(HEADER_LEN..len)?;
-        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
-        Some(NetlinkMessage { kind, seq, body })
-    })
+    u32_at(attribute(bytes, kind)?, 0)
 }
 
 fn invalid(text: &str) -> io::Error {
@@ -178,14 +152,8 @@ impl NetlinkFamily {
     /// An error from the kernel, or a timeout.
     pub(super) fn ask(&mut self, command: u8, attributes: &Attributes) -> io::Result<Option<Vec<u8>>> {
         self.seq = self.seq.wrapping_add(1);
-        let len = HEADER_LEN + FAMILY_HEADER_LEN + attributes.0.len();
-        let mut request = u32::try_from(len).map_err(io::Error::other)?.to_ne_bytes().to_vec();
-        request.extend_from_slice(&self.id.to_ne_bytes());
-        request.extend_from_slice(&(NLM_F_REQUEST | NLM_F_ACK).to_ne_bytes());
-        request.extend_from_slice(&self.seq.to_ne_bytes());
-        request.extend_from_slice(&[0; 4]); // nlmsg_pid: the kernel knows the sender from the socket
-        request.extend_from_slice(&[command, self.version, 0, 0]);
-        request.extend_from_slice(&attributes.0);
+        let body = &[&[command, self.version, 0, 0], &attributes.0[..]].concat();
+        let request = NetlinkMessage { kind: self.id, seq: self.seq, body }.to_request(NLM_F_ACK);
         rustix::net::send(&self.socket, &request, SendFlags::empty())?;
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut answer = None;

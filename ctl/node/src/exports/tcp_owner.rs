@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use blkrepl_host::netlink::{NetlinkMessage, messages, u32_at};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
 /// The kernel's lists of TCP sockets. A socket for IPv6 may have an address of IPv4.
@@ -18,11 +19,9 @@ const READINGS_MAX: usize = 3;
 const QUESTION_INTERVAL: Duration = Duration::from_secs(60);
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
-/// The length of `nlmsghdr`, and of that with `inet_diag_req_v2`.
-const HEADER_LEN: usize = 16;
-const QUESTION_LEN: u32 = 72;
+/// An answer without extensions has little more than 100 bytes.
+const ANSWER_BYTES_MAX: usize = 4096;
 /// Offsets in `inet_diag_msg`.
 const PORTS_AT: usize = 4;
 const UID_AT: usize = 64;
@@ -70,19 +69,16 @@ fn ask(ends: Ends) -> Option<Socket> {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
     });
-    let (no_sequence_or_sender, all_states, no_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
-    let question = [
-        &QUESTION_LEN.to_ne_bytes()[..],
-        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
-        &no_sequence_or_sender,
-        &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0],
+    let (all_states, no_interface, no_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
+    let inet_diag_req_v2 = [
+        &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0][..],
         &all_states,
         &ports,
         addresses.as_flattened(),
         &no_interface,
         &no_cookie,
     ];
+    let question = NetlinkMessage { kind: SOCK_DIAG_BY_FAMILY, seq: 0, body: &inet_diag_req_v2.concat() };
     let kernel = net::socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
@@ -91,19 +87,15 @@ fn ask(ends: Ends) -> Option<Socket> {
     )
     .ok()?;
     // The kernel answers within this call.
-    net::send(&kernel, &question.concat(), SendFlags::empty()).ok()?;
-    let mut answer = [0; HEADER_LEN + INODE_AT + 4];
+    net::send(&kernel, &question.to_request(0), SendFlags::empty()).ok()?;
+    let mut answer = [0; ANSWER_BYTES_MAX];
     let (len, _) = net::recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
-    let field = |at: usize| answer[..len].get(HEADER_LEN + at..)?.first_chunk::<4>().copied();
+    let found = messages(&answer[..len]).find(|it| it.kind == SOCK_DIAG_BY_FAMILY)?.body;
     // Without such a connection, the kernel describes any listener at that address, whose peer has port 0.
-    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() || ports != field(PORTS_AT)? {
+    if !found.get(PORTS_AT..)?.starts_with(&ports) {
         return None;
     }
-    Some(if field(INODE_AT)? == [0; 4] {
-        Socket::Closed
-    } else {
-        Socket::OwnedBy(u32::from_ne_bytes(field(UID_AT)?))
-    })
+    Some(if u32_at(found, INODE_AT)? == 0 { Socket::Closed } else { Socket::OwnedBy(u32_at(found, UID_AT)?) })
 }
 
 fn search_tables(ends: Ends) -> Option<Socket> {
