@@ -39,21 +39,27 @@ enum Socket {
 
 #[derive(Default)]
 pub(super) struct TcpOwners {
-    /// When the tables last had a socket that a question did not find.
-    missed: Option<Instant>,
+    /// When the kernel did not even find the server's listener, and so seemed to lack tcp_diag.
+    unsupported_at: Option<Instant>,
 }
 
 impl TcpOwners {
     /// The user whose socket at `client` is connected to `server`. May block.
     pub(super) fn find(&mut self, client: SocketAddr, server: SocketAddr) -> Option<u32> {
         let ends = ends_of(client, server);
-        self.missed.take_if(|at| at.elapsed() >= QUESTION_INTERVAL);
-        let answer = if self.missed.is_none() { ask(ends) } else { None };
-        let listed = || search_tables(ends).inspect(|_| _ = self.missed.get_or_insert_with(Instant::now));
-        match answer.or_else(listed)? {
+        match self.ask_if_supported(ends, server).or_else(|| search_tables(ends))? {
             Socket::OwnedBy(uid) => Some(uid),
             Socket::Closed => None,
         }
+    }
+
+    fn ask_if_supported(&mut self, ends: Ends, server: SocketAddr) -> Option<Socket> {
+        if self.unsupported_at.is_some_and(|at| at.elapsed() < QUESTION_INTERVAL) {
+            return None;
+        }
+        let (answer, listener) = (ask(ends), ends_of(server, (server.ip(), 0).into()));
+        self.unsupported_at = answer.or_else(|| ask(listener)).is_none().then(Instant::now);
+        answer
     }
 }
 
@@ -151,10 +157,22 @@ mod tests {
             );
             drop(client);
             assert_eq!((owners.find(from, server), listed()), (None, Some(Socket::Closed)), "{server}");
-            assert_eq!(
-                owners.missed, None,
-                "the tables were read for {server}; does the kernel lack tcp_diag?"
-            );
+            assert_eq!(ask(ends_of(from, server)), listed(), "{server}: does the kernel lack tcp_diag?");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_is_bound_to_an_interface_sends_no_other_client_to_the_tables() {
+        let ipv6 = TcpListener::bind("[::ffff:127.0.0.1]:0").into_iter();
+        for listener in ipv6.chain([TcpListener::bind("127.0.0.1:0").unwrap()]) {
+            let server = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
+            let (socket, mut owners) = (tokio::net::TcpSocket::new_v4().unwrap(), TcpOwners::default());
+            socket.bind_device(Some(b"lo")).unwrap();
+            let client = socket.connect(server).await.unwrap();
+            let from = client.local_addr().unwrap();
+            assert_eq!(ask(ends_of(from, server)), None, "{listener:?}");
+            assert_eq!(owners.find(from, server), Some(rustix::process::geteuid().as_raw()), "{listener:?}");
+            assert_eq!(owners.unsupported_at, None, "{listener:?}");
         }
     }
 
