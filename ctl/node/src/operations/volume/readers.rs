@@ -78,9 +78,10 @@ async fn check_no_reader(
         let check =
             || async { is_unread(cluster, *id, only, silent).await?.then_some(()).ok_or_else(unknown) };
         match failover::retry(cluster, deadline, check).await {
-            // An operator must be able to delete a volume that is never served again. A wait that ends early, for
-            // lack of a quorum, has another text.
-            Err(why) if only.is_none() && why == unknown() => {}
+            // An operator must be able to delete a volume that is never served again. Without a quorum, the wait
+            // ends before the deadline.
+            Err(why)
+                if only.is_none() && why.kind == RefusalKind::NotInSync && Instant::now() >= deadline => {}
             result => result?,
         }
     }
