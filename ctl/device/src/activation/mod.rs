@@ -248,6 +248,12 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
             _ => match vacate(admin, name, host) {
                 // An earlier migration has left a pair, of which this host runs the guest.
                 Err(why) if why.kind == RefusalKind::InUse && incoming == Some(&None) => source = Some(host),
+                // Two holders that activate at once would each wait for the other, so the later name yields.
+                Err(why)
+                    if why.kind == RefusalKind::Overtaken && grants.of(&me).is_some() && **host < *me =>
+                {
+                    return Err(in_use(format!("{why}; try again")));
+                }
                 result => result?,
             },
         }
@@ -274,7 +280,7 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
     Ok(())
 }
 
-/// Fails with an error that passes while the holder is silent and not yet fenced.
+/// Fails with an error that passes while the holder is busy, or silent and not yet fenced.
 fn vacate(admin: &Admin, volume: &str, node: &str) -> Result<(), Refusal> {
     let done = admin.ask(&VolumeVacate { volume: volume.into(), node: node.into() })?;
     if done.again { Err(RefusalKind::Unreachable.with(done.text)) } else { Ok(()) }
@@ -357,7 +363,11 @@ fn give_back(admin: &Admin, slot: &Slot) -> Result<()> {
 /// # Errors
 /// What uses the volume here.
 pub fn vacate_here(admin: &Admin, volume: &str) -> Result<()> {
-    let slot = Slot::lock(volume, Instant::now() + BUSY_TIMEOUT * 2)?;
+    vacate_here_by(admin, volume, Instant::now() + BUSY_TIMEOUT * 2)
+}
+
+fn vacate_here_by(admin: &Admin, volume: &str, deadline: Instant) -> Result<()> {
+    let slot = Slot::lock(volume, deadline)?;
     remove_idle(&slot)?;
     let _the_caller_asks_again = release(admin, volume);
     Ok(())
@@ -372,7 +382,7 @@ pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Re
         bail!(Refusal::invalid("no grant says which hosts have a snapshot; leave --everywhere out"));
     }
     for export in exports().filter(|export| split_export(export).0 == name) {
-        vacate_here(admin, &export).with_context(|| format!("cannot deactivate {export}"))?;
+        vacate_here_by(admin, &export, deadline).with_context(|| format!("cannot deactivate {export}"))?;
     }
     Ok(retry_until(deadline, || {
         look(admin, name)?.1.grants.unwrap_or_default().hosts().try_for_each(|host| vacate(admin, name, host))

@@ -66,6 +66,11 @@ fn each_row_of_the_activation_table_holds() -> Result<()> {
 }
 
 #[test]
+fn long_a_slow_holder_is_waited_for() -> Result<()> {
+    run(". ./busy.sh", |_| Ok(()))
+}
+
+#[test]
 fn the_plugin_passes_the_calls_of_proxmox() -> Result<()> {
     run(". ./proxmox.sh", |_| Ok(()))
 }

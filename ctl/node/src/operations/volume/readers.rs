@@ -48,9 +48,7 @@ pub(crate) async fn end_activations(
             let call = calls::Deactivate { volume: record.id, only: name.map(Into::into) };
             match cluster.call(node, call, DEACTIVATE_TIMEOUT * 2).await {
                 Ok(()) => {}
-                Err(CallError::Refused(why)) => {
-                    return Err(RefusalKind::InUse.with(format!("on {host}, {why}")));
-                }
+                Err(CallError::Refused(why)) => return Err(why.reworded(|why| format!("on {host}, {why}"))),
                 Err(_) => {
                     check_no_reader(cluster, volumes, point, &[host]).await?;
                     break;
@@ -130,7 +128,10 @@ impl Handler<calls::Deactivate> for Operations {
             Some(volume) == name.as_deref() && (call.only.is_none() || call.only.as_deref() == snapshot)
         };
         for export in Vec::from_iter(exports().filter(is_meant)) {
-            run_outside(self, "vacate", &export).await.map_err(|why| format!("{export} is in use: {why}"))?;
+            run_outside(self, "vacate", &export).await.map_err(|why| match why.kind {
+                RefusalKind::Overtaken => why.reworded(|why| format!("{export} is busy: {why}; try again")),
+                _ => RefusalKind::InUse.with(format!("{export} is in use: {why}")),
+            })?;
         }
         Ok(())
     }

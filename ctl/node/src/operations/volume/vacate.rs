@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::request::VolumeVacate;
-use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_api::{Done, Refusal, RefusalKind, Reply};
 use blkrepl_cluster::grants::GrantOp;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::activated::Marks;
@@ -18,6 +18,7 @@ use super::grant;
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_volume;
+use crate::cluster::rpc::CallError;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 
@@ -56,6 +57,11 @@ pub(crate) async fn vacate(ops: &Arc<Operations>, request: &VolumeVacate) -> Res
                 }
                 Ok(()) => heard = Instant::now(),
                 Err(error) if error.is_unanswered() => heard = Instant::now(),
+                Err(CallError::Refused(why)) if why.kind == RefusalKind::Overtaken => {
+                    return Err(
+                        why.reworded(|why| format!("{host} has not given volume {name} up yet: {why}"))
+                    );
+                }
                 Err(error) => return Err(in_use(&Refusal::from(error).text)),
             }
         }
@@ -88,12 +94,8 @@ async fn machine_answers(address: &str) -> bool {
 impl Handler<calls::Vacate> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Vacate) -> Result<(), Refusal> {
         let state = self.state();
-        run_outside(
-            self,
-            "vacate",
-            &state.volumes.get(&call.volume).ok_or("its node does not know the volume yet")?.name,
-        )
-        .await
+        let behind = || RefusalKind::Overtaken.with("its node does not know the volume yet");
+        run_outside(self, "vacate", &state.volumes.get(&call.volume).ok_or_else(behind)?.name).await
     }
 }
 
@@ -114,14 +116,21 @@ pub(crate) async fn tidy(ops: Arc<Operations>) {
 }
 
 /// Runs `blkrepl guest VERB VOLUME`. The node's sandbox lets it remove no device.
+///
+/// [`RefusalKind::Overtaken`] means that this or another command is still at work. It says nothing of a guest.
 pub(super) async fn run_outside(ops: &Operations, verb: &str, volume: &str) -> Result<(), Refusal> {
     let mut command = Command::new(tool::own_name());
-    command.args(["guest", verb, volume, "--admin"]).arg(&ops.config.admin);
+    command.args(["guest", verb, volume, "--json", "--admin"]).arg(&ops.config.admin);
     let said =
         task::spawn_blocking(move || unconfined::run("vacate", &mut command, &[], DEACTIVATE_TIMEOUT)).await;
-    let said = said.map_err(Refusal::failed)?.map_err(Refusal::failed)?;
-    said.status
-        .success()
-        .then_some(())
-        .ok_or_else(|| tool::excerpt(said.err.trim_start_matches("blkrepl: ")).into())
+    let said = said.map_err(Refusal::failed)?.map_err(|why| match why.kind() {
+        ErrorKind::TimedOut => RefusalKind::Overtaken.with(why.to_string()),
+        _ => Refusal::failed(why),
+    })?;
+    let kind = match serde_json::from_str(&said.out) {
+        _ if said.status.success() => return Ok(()),
+        Ok(Reply::Error(body)) => Refusal::from(body).kind,
+        _ => RefusalKind::Failed,
+    };
+    Err(kind.with(tool::excerpt(said.err.trim_start_matches("blkrepl: "))))
 }
