@@ -24,6 +24,14 @@ use crate::proc::run_ok;
 
 const OPTIONS: ClientOptions =
     ClientOptions { connect_timeout: Duration::from_secs(1), io_timeout: Duration::from_secs(3) };
+/// Detaches a device, and the loop devices with which a kubelet holds it. `losetup --associated` would also ask the
+/// stand-ins, whose backing file is `/`, and hang on one that waits for a primary.
+const DETACH: &str = r#"
+    for other in $(grep -Lx / /sys/block/loop*/loop/backing_file | cut -d / -f 4); do
+        backing=$(losetup --noheadings --output BACK-MAJ:MIN,BACK-INO /dev/$other | xargs)
+        [ "$backing" != "$(stat --format '%Hd:%Ld %i' $0)" ] || losetup --detach /dev/$other
+    done
+    losetup --detach $0"#;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -88,10 +96,9 @@ impl Drop for Devices {
 impl Machine {
     fn power_off(&self) {
         self.boot.fetch_add(1, SeqCst);
-        for (_, device) in std::mem::take(&mut *lock(&self.devices)).values() {
-            // A kubelet holds a raw device with a loop device of its own.
-            let script = "losetup --detach $(losetup --noheadings --output NAME --associated $0) $0";
-            let _swept_later = run_ok("sh", &["-c", script, device], COMMAND_LIMIT);
+        let devices = std::mem::take(&mut *lock(&self.devices));
+        for (_, device) in devices.values() {
+            let _swept_later = run_ok("sh", &["-c", DETACH, device], COMMAND_LIMIT);
         }
     }
 
