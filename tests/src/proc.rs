@@ -6,9 +6,10 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -222,8 +223,8 @@ pub fn run_signalled(
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("start {shown}"))?;
-    let stdout = collect(child.stdout.take());
-    let stderr = collect(child.stderr.take());
+    let stdout = Collector::start(child.stdout.take());
+    let stderr = Collector::start(child.stderr.take());
     let deadline = Instant::now() + limit;
     let status = loop {
         if let Some(status) = child.try_wait().with_context(|| format!("wait for {shown}"))? {
@@ -232,18 +233,16 @@ pub fn run_signalled(
         if Instant::now() >= deadline {
             let _ = child.kill();
             let _ = child.wait();
-            bail!("{shown} still ran after {limit:?} and was killed");
+            // Its descendants may keep the pipes open.
+            let [stdout, stderr] = [stdout, stderr].map(|it| tail(&it.so_far()));
+            bail!("{shown} still ran after {limit:?} and was killed\nstdout: {stdout}\nstderr: {stderr}");
         }
         if let Some(signal) = signal() {
             kill_process(Pid::from_child(&child), signal).with_context(|| format!("signal {shown}"))?;
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    let join = |reader: std::thread::JoinHandle<String>| {
-        reader.join().map_err(|_| anyhow!("a reader of {shown} died"))
-    };
-    let (stdout, stderr) = (join(stdout)?, join(stderr)?);
-    Ok(Finished { status, stdout, stderr, shown })
+    Ok(Finished { status, stdout: stdout.whole(), stderr: stderr.whole(), shown })
 }
 
 /// Runs a program with arguments; any exit code but 0 is an error.
@@ -332,14 +331,28 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn collect(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<String> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        if let Some(mut pipe) = pipe {
-            let _ = pipe.read_to_end(&mut bytes);
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+/// The lines of a pipe, which a thread reads.
+struct Collector(mpsc::Receiver<Vec<u8>>);
+
+impl Collector {
+    fn start(pipe: Option<impl Read + Send + 'static>) -> Self {
+        let (tell, told) = mpsc::channel();
+        std::thread::spawn(move || {
+            let (Some(mut pipe), mut line) = (pipe.map(BufReader::new), Vec::new()) else { return };
+            while pipe.read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+                let _may_be_given_up = tell.send(std::mem::take(&mut line));
+            }
+        });
+        Self(told)
+    }
+
+    fn so_far(self) -> String {
+        String::from_utf8_lossy(&Vec::from_iter(self.0.try_iter()).concat()).into_owned()
+    }
+
+    fn whole(self) -> String {
+        String::from_utf8_lossy(&Vec::from_iter(self.0).concat()).into_owned()
+    }
 }
 
 fn shown(command: &Command) -> String {
@@ -377,8 +390,9 @@ mod tests {
 
     #[test]
     fn a_command_that_hangs_is_killed_and_named() {
-        let error = run(Command::new("sleep").arg("60"), Duration::from_millis(100)).unwrap_err();
-        assert!(error.to_string().contains("sleep 60"), "{error}");
+        let script = "echo why >&2; exec sleep 60";
+        let error = run_ok("sh", &["-c", script], Duration::from_secs(3)).unwrap_err().to_string();
+        assert!(error.contains(script) && error.ends_with("stderr: why"), "{error}");
     }
 
     #[test]
