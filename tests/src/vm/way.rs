@@ -56,6 +56,7 @@ impl Way {
         let kernel = Some((dir.join("vmlinux"), dir.join("initrd")));
         // With fixed addresses, qemu translates a program only once.
         let words = ["vm.via=ublk", "norandmaps", "tsc=reliable"].map(Into::into).into();
-        Ok(VmOptions { kernel, words, cpus: 1, ..VmOptions::new(Kind::Qemu) })
+        // On a slow host, three idle nodes take more than half of an emulated processor.
+        Ok(VmOptions { kernel, words, cpus: 2, ..VmOptions::new(Kind::Qemu) })
     }
 }

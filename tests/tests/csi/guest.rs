@@ -27,7 +27,7 @@ fn run(way: Way) -> Result<()> {
         return Ok(());
     }
     let disks = vec![(512 << 20, DiskKind::File)];
-    let mut vm = Vm::new(VmOptions { memory_mib: 4096, disks, cpus: 2, ..way.options()? })?;
+    let mut vm = Vm::new(VmOptions { memory_mib: 4096, disks, ..way.options()? })?;
     make_images(crate::DRIVER.as_ref(), &vm.share().join("images.tar"))?;
     for program in PROGRAMS.split(' ') {
         std::fs::copy(which(program).context(program)?, vm.share().join("bin").join(program))?;

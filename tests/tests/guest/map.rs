@@ -22,8 +22,6 @@ const CHECK_LIMIT: Duration = Duration::from_secs(240);
 /// Cuts of one new cluster's power, and the longest time from its start or its first write to the cut.
 const CUTS: usize = 3;
 const EARLY_MS: u64 = 4000;
-/// This test looks for races, so its machine has two processors.
-const KILLS: &str = "vm_map_kills";
 const DISK: u64 = 2 << 30;
 const MEMORY_MIB: u32 = 1536;
 
@@ -31,11 +29,8 @@ fn rounds() -> u32 {
     depth::rounds(1).try_into().unwrap_or(u32::MAX)
 }
 
-fn machine(way: Way, name: &str) -> Result<Vm> {
-    let mut options = VmOptions { memory_mib: MEMORY_MIB, ..way.options()?.disk(DISK, DiskKind::File) };
-    if name.starts_with(KILLS) {
-        options.cpus = 2;
-    }
+fn machine(way: Way) -> Result<Vm> {
+    let options = VmOptions { memory_mib: MEMORY_MIB, ..way.options()?.disk(DISK, DiskKind::File) };
     let mut vm = Vm::new(options)?;
     vm.put_program(blkrepl()?)?;
     vm.put_program(Path::new(env!("CARGO_BIN_EXE_vm_rounds")))?;
@@ -66,7 +61,7 @@ fn with_machine(way: Way, name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) 
     }
     let started = Instant::now();
     let mut consoles = String::new();
-    let result = machine(way, name).and_then(|mut vm| {
+    let result = machine(way).and_then(|mut vm| {
         let made = run_in(&vm, &format!("mkfs.ext4 -q {}", vm.device(0)), CHECK_LIMIT);
         let result = made.and_then(|()| mount_disk(&vm)).and_then(|()| body(&mut vm));
         consoles = vm.consoles();
@@ -108,7 +103,7 @@ on_ways!(databases_outlive_200_kills_of_node_and_keeper, [nbd, ublk, newest_ublk
     let seed = depth::seed();
     let words = format!("kills {} 200 {seed}", if seed.is_multiple_of(2) { "ext4" } else { "xfs" });
     // Each burst of kills has its own limits, so this one allows for a slow host.
-    with_machine(way, KILLS, |vm| run_in(vm, &command(&words), ROUND_LIMIT * 10));
+    with_machine(way, "vm_map_kills", |vm| run_in(vm, &command(&words), ROUND_LIMIT * 10));
 });
 
 /// Keeps what the nodes on the machine's disk said and say, as evidence of a failure; its content is not copied.

@@ -27,7 +27,6 @@ struct Script {
     given: String,
     text: &'static str,
     memory_mib: u32,
-    cpus: u32,
     limit: Duration,
 }
 
@@ -39,18 +38,12 @@ impl Script {
             given: given.to_owned(),
             text,
             memory_mib: 1024,
-            cpus: 1,
-            limit: LIMIT,
+            limit: if way == Way::Nbd { LIMIT } else { LIMIT * 2 },
         }
     }
 
-    /// On a slow host, three idle nodes take more than half of an emulated processor, and the rest is too little.
-    fn with_resyncs(self) -> Self {
-        if self.way == Way::Nbd { self } else { Self { cpus: 2, limit: LIMIT * 2, ..self } }
-    }
-
     fn run(&self, programs: &[&Path]) -> Result<()> {
-        let options = VmOptions { memory_mib: self.memory_mib, cpus: self.cpus, ..self.way.options()? };
+        let options = VmOptions { memory_mib: self.memory_mib, ..self.way.options()? };
         let mut vm = Vm::new(options)?;
         vm.put_program(blkrepl()?)?;
         programs.iter().try_for_each(|program| vm.put_program(program))?;
@@ -95,7 +88,7 @@ fn nbd_client_by_ioctl_passes_what_blktests_checks() {
 }
 
 on_ways!(what_a_user_runs_into_ends_with_words, [nbd, ublk], |way| {
-    Script::new(way, "traps", "", include_str!("traps.sh")).with_resyncs().test(&[]);
+    Script::new(way, "traps", "", include_str!("traps.sh")).test(&[]);
 });
 
 on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
@@ -103,8 +96,7 @@ on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
     let (seed, seconds) = (depth::seed() % 32768, depth::rounds(5));
     step("vm_nbd_once", &format!("seed {seed}"));
     let mut script =
-        Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"))
-            .with_resyncs();
+        Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
     script.limit += Duration::from_secs(seconds);
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 });
@@ -122,6 +114,6 @@ on_ways!(a_host_that_is_cut_off_lands_no_late_write, [nbd, ublk], |way| {
 
 on_ways!(a_queue_goes_where_it_is_served_and_leaves_nothing, [ublk, newest_ublk], |way| {
     let text = concat!(include_str!("../tls/common.sh"), include_str!("ublk.sh"));
-    let script = Script { cpus: 2, limit: LIMIT * 3, ..Script::new(way, "queue", "", text) };
+    let script = Script { limit: LIMIT * 3, ..Script::new(way, "queue", "", text) };
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 });
