@@ -33,7 +33,9 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(90);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an unmount may make no progress on its requests in flight before the primary counts as lost.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for `systemctl`, `swapoff` and `sync`.
+/// How often systemd is asked the same. Where it cannot be reached, each question fails at once.
+const QUESTIONS_MAX: usize = 20;
+/// Timeout of [`ask`].
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest and longest pause between two polls of systemd's jobs, or of the users of a device.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
@@ -153,9 +155,28 @@ pub(crate) fn unmount_all(machine: &mut impl Machine, run_dir: &Path) -> Result<
     }
 }
 
-/// Whether systemd is shutting this machine down.
-pub fn is_under_way() -> bool {
-    ask("systemctl", &["is-system-running"]).is_some_and(|state| state.trim() == "stopping")
+/// Whether systemd is shutting this machine down. Waits long for the answer, because a wrong "no" loses unwritten data.
+pub(crate) fn is_under_way() -> bool {
+    is_under_way_within(SERVICES_TIMEOUT)
+}
+
+/// The same, but false if systemd has not answered within `timeout`.
+pub fn is_under_way_within(timeout: Duration) -> bool {
+    ask_systemd(&["is-system-running"], timeout).trim() == "stopping"
+}
+
+/// The output of `systemctl`; empty without one. A question that fails is repeated: while many units stop, systemd may
+/// miss the 25 s that `systemctl` gives it.
+fn ask_systemd(args: &[&str], timeout: Duration) -> String {
+    let (args, begun, mut out) = (Vec::from_iter(args.iter().map(OsStr::new)), Instant::now(), String::new());
+    for _ in 0..QUESTIONS_MAX {
+        match child::ask("systemctl", &args, timeout.saturating_sub(begun.elapsed())) {
+            Ok(said) if said.err.is_empty() => return said.out,
+            Ok(said) => out = said.out,
+            Err(_) => break,
+        }
+    }
+    out
 }
 
 /// Runs `sync`: the last resort when the device cannot be unmounted.
@@ -181,7 +202,10 @@ impl ThisMachine {
 
 impl Machine for ThisMachine {
     fn ends_services(&mut self) -> bool {
-        ask("systemctl", &["list-jobs", "--no-legend", "--plain"]).is_some_and(|jobs| others_end(&jobs))
+        others_end(&ask_systemd(
+            &["list-jobs", "--no-legend", "--plain"],
+            SERVICES_TIMEOUT.saturating_sub(self.now()),
+        ))
     }
 
     fn mounts(&mut self) -> Vec<PathBuf> {

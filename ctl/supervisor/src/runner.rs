@@ -20,6 +20,8 @@ use crate::{TICK, address, domain, ocf, unit};
 const UNMOUNT_TIMEOUT_MS_MIN: u64 = 30_000;
 /// Timeout for a thaw and the two hooks of a snapshot, in milliseconds.
 const THAW_TIMEOUT_MS: u64 = 90_000;
+/// A systemd that hangs delays the report of a failure by so much.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(job: &Arc<Job>) {
     let due = Instant::now() + Duration::from_millis(job.order(|order| order.pause_ms));
@@ -41,7 +43,7 @@ pub(super) fn run(job: &Arc<Job>) {
     let end = runner.start().and_then(|()| runner.watch()).unwrap_or_else(|error| {
         // Report no failure during a shutdown: the machine ends programs itself, and its node is about to hand the
         // service over.
-        if !job.is_ending() && !shutdown::is_under_way() {
+        if !job.is_ending() && !shutdown::is_under_way_within(SYSTEMD_TIMEOUT) {
             job.report(Progress::Failed(format!("{error:#}")));
         }
         // Wait for the order to stop: the services that start after this one have to stop first.

@@ -20,7 +20,8 @@ use crate::rpc::Services;
 use crate::staging::Stager;
 
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(200);
-const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
+/// systemd answers slowly while it stops many units, but the writing out also needs a part of the pod's 60 s.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a host that stays cut off asks for another certificate.
 const ENROL_INTERVAL: Duration = Duration::from_secs(120);
 const NO_NBD: &str = "the kernel module nbd cannot be loaded, so no pod here can use a volume. Install \

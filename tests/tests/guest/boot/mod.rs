@@ -207,6 +207,15 @@ for way in hand fstab unit; do systemd-run -q --unit=on-$way late-writer /srv/$w
 setsid late-writer /srv/bare </dev/null >/dev/null 2>&1 &
 for way in hand fstab unit own bare; do until [ -s /srv/$way/file ]; do sleep 0.1; done; done"#;
 
+/// Fails the first question of each blkrepl process, as `systemctl` does when systemd is too busy.
+const BUSY_SYSTEMD: &str = r#"cat >/usr/local/bin/systemctl <<'END'
+#!/bin/bash
+[[ $(</proc/$PPID/comm) == blkrepl && ! -e /run/asked.$1.$PPID ]] || exec /usr/bin/systemctl "$@"
+echo 'Connection timed out' | tee /run/asked.$1.$PPID >&2
+exit 1
+END
+chmod 755 /usr/local/bin/systemctl"#;
+
 /// Mounts them again and says what is missing.
 const LOOK: &str = r#"systemctl start blkrepl-map@{hand,fstab,unit,own,bare}.service
 systemctl start srv-fstab.mount srv-unit.mount
@@ -224,7 +233,7 @@ fn power_off(vm: &mut Vm) -> Result<()> {
     vm.wait_started(LIMIT)?;
     vm.until("test -e /dev/blkrepl/vol0")?;
     let fstab = documented()?.1.replace("vol0", "fstab").replace(" /srv ", " /srv/fstab ");
-    vm.ok(&format!("FSTAB='{fstab}'\n{WAYS}"))?;
+    vm.ok(&format!("FSTAB='{fstab}'\n{WAYS}\n{BUSY_SYSTEMD}"))?;
     vm.start("journalctl -b -f -n 300 -o short-precise -t blkrepl -t systemd >/dev/vm-log 2>&1", LIMIT)?;
     let begun = Instant::now();
     vm.shut_down()?;
