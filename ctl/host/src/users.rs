@@ -124,7 +124,9 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// and looks at no file that may be on another machine.
 pub fn user_of(disk: &Path) -> Option<String> {
     let tree = Tree::at(disk, false);
-    let mounts = mounts::everywhere();
+    // Each map unit has a mount table of its own, so reading them all is slow.
+    let own = Some(mounts::own()).filter(|own| own.iter().any(|mount| tree.shows(mount)));
+    let mounts = own.unwrap_or_else(mounts::everywhere);
     let mounted = mounts.iter().find(|mount| tree.shows(mount));
     mounted
         .map(|mount| format!("it is mounted at {}", mount.at.display()))

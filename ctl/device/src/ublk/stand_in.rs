@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::process::Child;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use blkrepl_host::tool;
@@ -13,24 +13,30 @@ use crate::record::{self, RUN_DIR};
 use crate::{device, front_end, shutdown};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// systemd is asked only in one of so many rounds.
-const ROUNDS_PER_QUESTION: u32 = 8;
+/// Shortest and longest pause between two questions to systemd. Each device asks, so a slow answer lengthens the pause.
+const QUESTION_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(60));
+const PAUSE_FACTOR: u32 = 20;
 
 /// What `blkrepl-keep@.service` runs for a device such as ublkb0, beside `blkrepl-unmap@.service`.
 ///
 /// # Errors
 /// No keeper can be started.
 pub fn keep_at_shutdown(name: &str) -> Result<()> {
-    let id = device::parse_node(&format!("/dev/{name}"))?;
+    let (id, begun) = (device::parse_node(&format!("/dev/{name}"))?, Instant::now());
     let Some(identity) = device::identity(id)?.filter(|_| shutdown::is_under_way()) else { return Ok(()) };
     let (unit, mut keeper) = (format!("blkrepl-unmap@{name}.service"), None::<Child>);
     let has_stopped = || {
         shutdown::ask("systemctl", &["is-active", &unit])
             .is_some_and(|it| matches!(it.trim(), "inactive" | "failed"))
     };
-    for round in 1.. {
-        if !front_end::is_there(id, &identity)? || round % ROUNDS_PER_QUESTION == 0 && has_stopped() {
-            break;
+    let mut due = next_question(begun);
+    while front_end::is_there(id, &identity)? {
+        let now = Instant::now();
+        if now >= due {
+            if has_stopped() {
+                break;
+            }
+            due = next_question(now);
         }
         let runs = keeper.as_mut().is_some_and(|it| matches!(it.try_wait(), Ok(None)));
         if !runs && record::keeper(Path::new(RUN_DIR), &identity.volume).is_none() {
@@ -43,4 +49,8 @@ pub fn keep_at_shutdown(name: &str) -> Result<()> {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+fn next_question(asked: Instant) -> Instant {
+    Instant::now() + (asked.elapsed() * PAUSE_FACTOR).clamp(QUESTION_INTERVAL.0, QUESTION_INTERVAL.1)
 }
