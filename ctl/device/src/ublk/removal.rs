@@ -34,8 +34,17 @@ pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Res
         let is_stuck = silent_holder().is_some() && has_requests();
         // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
         thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
-        let stopped =
+        // A disk that is being stopped may leave sysfs before its requests have ended.
+        let was_idle = !has_requests();
+        let mut stopped =
             if is_stuck { Err(io::ErrorKind::TimedOut.into()) } else { control.stop(index, STOP_TIMEOUT) };
+        // Without requests, the machine may only be busy. A node that is killed during a shutdown does not return.
+        if stopped.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::TimedOut)
+            && was_idle
+            && !has_requests()
+        {
+            stopped = control.stop(index, SILENCE_TIMEOUT * 3);
+        }
         if let Err(error) = stopped {
             if error.kind() != io::ErrorKind::TimedOut {
                 return Err(error);
