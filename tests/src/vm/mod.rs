@@ -284,6 +284,14 @@ impl Vm {
     /// # Errors
     /// If that takes too long, and its power is cut, or it ends otherwise.
     pub fn shut_down(&mut self) -> Result<()> {
+        self.shut_down_within(SHUT_DOWN_LIMIT)
+    }
+
+    /// The same, with another time limit.
+    ///
+    /// # Errors
+    /// As [`shut_down`](Self::shut_down).
+    pub fn shut_down_within(&mut self, limit: Duration) -> Result<()> {
         let command = match self.options.init {
             Init::Quick => "busybox poweroff",
             Init::Systemd => "systemctl poweroff --no-block",
@@ -291,7 +299,7 @@ impl Vm {
         self.start(command, STEP_LIMIT)?;
         let machine = self.machine.take().ok_or_else(|| anyhow!("the machine is off"))?;
         let mut machine = machine.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let status = machine.wait(SHUT_DOWN_LIMIT).with_context(|| self.consoles())?;
+        let status = machine.wait(limit).with_context(|| self.consoles())?;
         ensure!(status.success(), "the machine ended with {status}\n{}", self.consoles());
         Ok(())
     }

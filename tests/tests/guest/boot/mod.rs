@@ -3,6 +3,7 @@
 //! programs still write, for each way of mounting; a boot without a primary; the units' sandbox. Skipped where machines
 //! cannot be booted.
 
+mod fifty;
 mod pools;
 
 use std::time::{Duration, Instant};
