@@ -2,7 +2,7 @@
 #
 # The gate is every test that no slice has taken from it, so no test is in neither.
 
-slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors ublk kills)
+slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors ublk queues kills)
 
 # What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
@@ -12,6 +12,7 @@ ublk_of_gate='test(=nbd::what_is_sent_again_undoes_nothing::ublk)'
 guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_volume_of_fstab)/)
     | test(/^(first_day::|tls::a_device_with|package::after_use|package::third_release|first::(blocks|the_database))/)'
 guests_of_tutorial='test(/^first::the_page/)'
+guests_of_queues='test(/^(nbd::a_queue_goes|boot::fifty::)/)'
 
 # The tests that each slice takes from the gate, as filters of cargo-nextest.
 declare -A taken=(
@@ -26,7 +27,8 @@ declare -A taken=(
     [speed]='test(/^checks::no_request_takes_more/) | binary(system) & test(/^placement::nine::/)'
     [kubernetes]='binary(csi) - test(/^(chart::|specification::|kubernetes::the_tutorial)/)'
     [hypervisors]='test(/^hypervisors::long_/)'
-    [ublk]="binary(guest) & test(/ublk$/) - $ublk_of_gate - test(/_200_kills/)"
+    [ublk]="binary(guest) & test(/ublk$/) - $ublk_of_gate - $guests_of_queues - test(/_200_kills/)"
+    [queues]="binary(guest) & $guests_of_queues"
     [kills]='binary(guest) & test(/_200_kills/)'
 )
 
@@ -43,6 +45,7 @@ declare -A again=(
     [kubernetes]='none()'
     [hypervisors]='none()'
     [ublk]='none()'
+    [queues]='none()'
     [kills]='none()'
 )
 
