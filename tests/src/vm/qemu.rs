@@ -16,7 +16,11 @@ pub(super) const REQUESTS: &str = "ttyS1";
 pub(super) const LOG: &str = "ttyS2";
 /// A machine boots with one processor, and this starts the others. An emulating qemu can abort if a second processor
 /// runs while the kernel probes the memory of PCI devices: a write then reaches the wrong device.
-pub(super) const START_PROCESSORS: &str = "echo 1 | tee /sys/devices/system/cpu/cpu[1-9]*/online";
+///
+/// Linux patches its own code after its first connection, so that comes first too. Before 8.1, qemu can keep the
+/// breakpoint of such a patch in what another processor translates meanwhile.
+pub(super) const START_PROCESSORS: &str =
+    "(: </dev/tcp/127.0.0.1/1) 2>/dev/null; sleep 0.2; echo 1 | tee /sys/devices/system/cpu/cpu[1-9]*/online";
 /// Without `no_timer_check`, Linux panics at boot if a busy host delays the first interrupts of an emulated timer.
 const KERNEL_OPTIONS: &str = "console=ttyS0 panic=-1 mitigations=off maxcpus=1 no_timer_check";
 const STEP_LIMIT: Duration = Duration::from_secs(60);
