@@ -26,6 +26,8 @@ use crate::record::{self, RUN_DIR, Route};
 /// How long the kernel may take to clean up after a holder, and how often it is asked.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
+/// The work that Linux 6.12 has left when it shows a device as quiesced takes microseconds.
+const QUIESCE_MARGIN: Duration = Duration::from_millis(25);
 const TUNE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a holder dies with all tags, Linux 6.12 notices that only after `io_timeout`. The replicas' disks have schedulers
 /// of their own. The kernel does not read the partition table of this device.
@@ -145,11 +147,21 @@ impl UblkDevice {
         }
     }
 
+    /// Linux 6.12 quiesces a device under a lock, and only then cancels the old holder's commands. A recovery that has
+    /// waited for that lock clears these commands meanwhile, and the kernel oopses. Reading the state takes no lock.
+    fn start_recovery(&mut self) -> io::Result<()> {
+        if self.control.info(self.id.index)?.state == DeviceState::Live {
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
+        std::thread::sleep(QUIESCE_MARGIN);
+        self.control.start_recovery(self.id.index)
+    }
+
     /// Gives the queue to `holder`, after the end of the last one.
     fn recover(&mut self, holder: &Holder) -> io::Result<()> {
         let (index, begun) = (self.id.index, Instant::now());
         let (file, listener) = loop {
-            match self.control.start_recovery(index).and_then(|()| self.open_queue()) {
+            match self.start_recovery().and_then(|()| self.open_queue()) {
                 Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
                 Err(_) if begun.elapsed() < RELEASE_TIMEOUT && self.is_there()? => {
                     std::thread::sleep(RELEASE_INTERVAL.max(begun.elapsed() / 10))
