@@ -88,6 +88,7 @@ pub(super) fn machine(options: &Options) -> Result<VmOptions> {
     ensure!(names.iter().any(|name| options.wants_system(name)), "--only matches none of {names:?}");
     Ok(VmOptions {
         counts_instructions: true,
+        cpus: 1,
         words: Vec::new(),
         memory_mib: MEMORY_MIB,
         ..Way::Ublk.options()?
