@@ -155,9 +155,10 @@ mod tests {
                 (Some(uid), Some(Socket::OwnedBy(uid))),
                 "{server}"
             );
+            assert_eq!(ask(ends_of(from, server)), listed(), "{server}: does the kernel lack tcp_diag?");
             drop(client);
             assert_eq!((owners.find(from, server), listed()), (None, Some(Socket::Closed)), "{server}");
-            assert_eq!(ask(ends_of(from, server)), listed(), "{server}: does the kernel lack tcp_diag?");
+            assert_eq!(ask(ends_of(from, server)), listed(), "{server}");
         }
     }
 
