@@ -37,14 +37,26 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
 const QUESTIONS_MAX: usize = 20;
 /// Timeout of [`ask`].
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shortest and longest pause between two polls of systemd's jobs, or of the users of a device.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// Within the bounds of `POLL_INTERVAL`, a pause lasts this many times as long as the preceding poll took.
-const PAUSE_FACTOR: u32 = 4;
+/// The pace of polls of systemd's jobs, and of the users of a device.
+const POLL_PACE: Pace = Pace { factor: 4, min: Duration::from_millis(200), max: Duration::from_secs(5) };
 /// The file that an `unmap` process locks while it polls systemd.
 const LOCK_FILE: &str = "shutdown.lock";
 /// Prefixes of blkrepl's units that end mappings. They wait for other units, but not for each other.
 const OWN_UNITS: [&str; 3] = ["blkrepl-keep@", "blkrepl-map@", "blkrepl-unmap@"];
+
+/// Spaces polls by what they cost, so that a busy machine gets fewer of them.
+pub(crate) struct Pace {
+    /// Between `min` and `max`, a pause lasts this many times as long as the preceding poll took.
+    pub(crate) factor: u32,
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
+}
+
+impl Pace {
+    pub(crate) fn pause_after(&self, took: Duration) -> Duration {
+        (took * self.factor).clamp(self.min, self.max)
+    }
+}
 
 /// What became of an attempt to unmount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,7 +100,7 @@ pub trait Machine {
 /// Sleeps after a poll that began at `begun`, in proportion to the poll's duration. Returns the time after the sleep.
 fn pause(machine: &mut impl Machine, begun: Duration) -> Duration {
     let took = machine.now().saturating_sub(begun);
-    machine.sleep((took * PAUSE_FACTOR).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
+    machine.sleep(POLL_PACE.pause_after(took));
     machine.now()
 }
 

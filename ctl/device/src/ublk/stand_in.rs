@@ -10,12 +10,12 @@ use blkrepl_host::tool;
 
 use crate::entry::Entry;
 use crate::record::{self, RUN_DIR};
-use crate::{device, front_end, shutdown};
+use crate::shutdown::{self, Pace};
+use crate::{device, front_end};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Shortest and longest pause between two questions to systemd. Each device asks, so a slow answer lengthens the pause.
-const QUESTION_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(60));
-const PAUSE_FACTOR: u32 = 20;
+/// The pace of questions to systemd. It is slow, because each device asks.
+const QUESTION_PACE: Pace = Pace { factor: 20, min: Duration::from_secs(4), max: Duration::from_secs(60) };
 
 /// What `blkrepl-keep@.service` runs for a device such as ublkb0, beside `blkrepl-unmap@.service`.
 ///
@@ -52,5 +52,5 @@ pub fn keep_at_shutdown(name: &str) -> Result<()> {
 }
 
 fn next_question(asked: Instant) -> Instant {
-    Instant::now() + (asked.elapsed() * PAUSE_FACTOR).clamp(QUESTION_INTERVAL.0, QUESTION_INTERVAL.1)
+    Instant::now() + QUESTION_PACE.pause_after(asked.elapsed())
 }
