@@ -35,6 +35,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often systemd is asked the same. Where it cannot be reached, each question fails at once.
 const QUESTIONS_MAX: usize = 20;
+/// What `systemctl is-system-running` prints during a shutdown.
+const STOPPING: &str = "stopping";
 /// Timeout of [`ask`].
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pace of polls of systemd's jobs, and of the users of a device.
@@ -174,15 +176,21 @@ pub(crate) fn is_under_way() -> bool {
 
 /// The same, but false if systemd has not answered within `timeout`.
 pub fn is_under_way_within(timeout: Duration) -> bool {
-    ask_systemd(&["is-system-running"], timeout).trim() == "stopping"
+    ask_systemd("systemctl", &["is-system-running"], timeout).trim() == STOPPING
 }
 
-/// The output of `systemctl`; empty without one. A question that fails is repeated: while many units stop, systemd may
-/// miss the 25 s that `systemctl` gives it.
-fn ask_systemd(args: &[&str], timeout: Duration) -> String {
+/// The same for a container that shares the machine's process ids. Runs the machine's own `systemctl`, if it has one.
+pub fn is_under_way_on_host(timeout: Duration) -> bool {
+    ask_systemd("nsenter", &["--target=1", "--mount", "systemctl", "is-system-running"], timeout).trim()
+        == STOPPING
+}
+
+/// The output of a command that runs `systemctl`; empty without one. A question that fails is repeated: while
+/// many units stop, systemd may miss the 25 s that `systemctl` gives it.
+fn ask_systemd(program: &str, args: &[&str], timeout: Duration) -> String {
     let (args, begun, mut out) = (Vec::from_iter(args.iter().map(OsStr::new)), Instant::now(), String::new());
     for _ in 0..QUESTIONS_MAX {
-        match child::ask("systemctl", &args, timeout.saturating_sub(begun.elapsed())) {
+        match child::ask(program, &args, timeout.saturating_sub(begun.elapsed())) {
             Ok(said) if said.err.is_empty() => return said.out,
             Ok(said) => out = said.out,
             Err(_) => break,
@@ -215,6 +223,7 @@ impl ThisMachine {
 impl Machine for ThisMachine {
     fn ends_services(&mut self) -> bool {
         others_end(&ask_systemd(
+            "systemctl",
             &["list-jobs", "--no-legend", "--plain"],
             SERVICES_TIMEOUT.saturating_sub(self.now()),
         ))

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use blkrepl_api::remote::{self, NODES_FILE};
 use blkrepl_api::security::ClientFiles;
-use blkrepl_host::child;
+use blkrepl_device::shutdown;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_storage::durable;
 use blkrepl_tls::{CA_CERT, CLIENT_CERT, CLIENT_KEY};
@@ -48,16 +48,12 @@ pub(crate) fn run(here: &Here, kubelet_dir: &Path) -> Result<()> {
         sleep(SIGNAL_INTERVAL);
     }
     let _never_listened = std::fs::remove_file(socket);
-    if systemd_stops() || here.object().is_some_and(|machine| machine.is_shutting_down()) {
+    if shutdown::is_under_way_on_host(SYSTEMD_TIMEOUT)
+        || here.object().is_some_and(|machine| machine.is_shutting_down())
+    {
         stager.shut_down();
     }
     Ok(())
-}
-
-/// Asks the machine's own systemctl, if it has one.
-fn systemd_stops() -> bool {
-    let question = ["--target=1", "--mount", "systemctl", "is-system-running"].map(AsRef::as_ref);
-    child::ask("nsenter", &question, SYSTEMD_TIMEOUT).is_ok_and(|answer| answer.out.trim() == "stopping")
 }
 
 fn enrol(here: &Here) -> Result<()> {
