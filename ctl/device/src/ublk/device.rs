@@ -149,19 +149,21 @@ impl UblkDevice {
 
     /// Linux 6.12 quiesces a device under a lock, and only then cancels the old holder's commands. A recovery that has
     /// waited for that lock clears these commands meanwhile, and the kernel oopses. Reading the state takes no lock.
-    fn start_recovery(&mut self) -> io::Result<()> {
+    /// `margin` is the time still to wait after the device is quiesced.
+    fn start_recovery(&mut self, margin: &mut Duration) -> io::Result<()> {
         if self.control.info(self.id.index)?.state == DeviceState::Live {
+            *margin = QUIESCE_MARGIN;
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        std::thread::sleep(QUIESCE_MARGIN);
+        std::thread::sleep(std::mem::take(margin));
         self.control.start_recovery(self.id.index)
     }
 
     /// Gives the queue to `holder`, after the end of the last one.
     fn recover(&mut self, holder: &Holder) -> io::Result<()> {
-        let (index, begun) = (self.id.index, Instant::now());
+        let (index, begun, mut margin) = (self.id.index, Instant::now(), QUIESCE_MARGIN);
         let (file, listener) = loop {
-            match self.start_recovery().and_then(|()| self.open_queue()) {
+            match self.start_recovery(&mut margin).and_then(|()| self.open_queue()) {
                 Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
                 Err(_) if begun.elapsed() < RELEASE_TIMEOUT && self.is_there()? => {
                     std::thread::sleep(RELEASE_INTERVAL.max(begun.elapsed() / 10))
