@@ -24,40 +24,42 @@ pub(crate) fn remove(control: &mut Control, index: u32, volume: &str) -> io::Res
             return Ok(());
         }
         Entry::of(index).keep_remains();
-        // The kernel waits for the requests that a holder has. A keeper may name another holder meanwhile.
-        let silent_holder = || {
-            let answer = |holder: &Holder| Order::Fail.give(&holder.0, &[], ANSWER_TIMEOUT);
-            Holder::of(index)
-                .filter(|it| answer(it).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
-        };
-        let has_requests = || progress(DeviceId::ublk(index)).is_some_and(|it| it.in_flight > 0);
-        let is_stuck = silent_holder().is_some() && has_requests();
-        // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
-        thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
-        // A disk that is being stopped may leave sysfs before its requests have ended.
-        let was_idle = !has_requests();
-        let mut stopped =
-            if is_stuck { Err(io::ErrorKind::TimedOut.into()) } else { control.stop(index, STOP_TIMEOUT) };
-        // Without requests, the machine may only be busy. A node that is killed during a shutdown does not return.
-        if stopped.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::TimedOut)
-            && was_idle
-            && !has_requests()
-        {
-            stopped = control.stop(index, SILENCE_TIMEOUT * 3);
-        }
-        if let Err(error) = stopped {
-            if error.kind() != io::ErrorKind::TimedOut {
-                return Err(error);
-            }
-            if Holder::of(index).is_none() {
-                Holder::kill_unreachable(index);
-            }
-            silent_holder().map(|holder| holder.kill("hangs"));
-            control.stop(index, SILENCE_TIMEOUT * 3)?;
-        }
+        stop(control, index)?;
         control.remove(index)
     };
     steps().or_else(|error| if error.raw_os_error() == Some(libc::ENODEV) { Ok(()) } else { Err(error) })
+}
+
+/// Removes the disk of a device. The kernel waits for the requests that a holder has, so a holder that hangs is killed.
+fn stop(control: &mut Control, index: u32) -> io::Result<()> {
+    // A keeper may name another holder meanwhile.
+    let silent_holder = || {
+        let answer = |holder: &Holder| Order::Fail.give(&holder.0, &[], ANSWER_TIMEOUT);
+        Holder::of(index)
+            .filter(|it| answer(it).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+    };
+    let has_requests = || progress(DeviceId::ublk(index)).is_some_and(|it| it.in_flight > 0);
+    let mut stops_within = |timeout| match control.stop(index, timeout) {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => Ok(false),
+        stopped => stopped.map(|()| true),
+    };
+    let is_stuck = silent_holder().is_some() && has_requests();
+    // Without its disk, an XFS cannot be thawed any more, and would keep the device until a reboot.
+    thaw_within(&Tree::with_holders(&DeviceId::ublk(index).sysfs()), ANSWER_TIMEOUT);
+    // A disk that is being stopped may leave sysfs before its requests have ended.
+    let was_idle = !has_requests();
+    if !is_stuck && stops_within(STOP_TIMEOUT)? {
+        return Ok(());
+    }
+    // Without requests, the machine may only be busy. A node that is killed during a shutdown does not return.
+    if was_idle && !has_requests() && stops_within(SILENCE_TIMEOUT * 3)? {
+        return Ok(());
+    }
+    if Holder::of(index).is_none() {
+        Holder::kill_unreachable(index);
+    }
+    silent_holder().map(|holder| holder.kill("hangs"));
+    control.stop(index, SILENCE_TIMEOUT * 3)
 }
 
 /// Asks the kernel for the device of a volume.
