@@ -264,6 +264,8 @@ pub(super) struct Disk {
     geometry: Geometry,
     operations: RisingMap<DiskOpId, Running>,
     finished: VecDeque<DiskDone>,
+    /// Reads that have their content, and wait for [`Self::hash_next`].
+    unhashed: VecDeque<DiskOpId>,
     searcher: Searcher,
     extender: Extender,
     writes: MetaWrites,
@@ -373,6 +375,7 @@ impl Disk {
             replacing: None,
             operations: RisingMap::new(),
             finished: VecDeque::new(),
+            unhashed: VecDeque::new(),
             searcher,
             extender,
             writes: MetaWrites::new(files.layout, files.writes),
@@ -593,7 +596,7 @@ impl Disk {
     }
 
     /// Handles the ring's completion of one step of an operation. The caller has released the ring's buffer reference.
-    /// Returns the result after the last step.
+    /// Returns the result after the last step, unless that is left to [`Self::hash_next`].
     pub(super) fn complete(&mut self, io: &mut Io, id: DiskOpId, result: i32) -> Option<DiskDone> {
         let block = self.geometry.block_size() as usize;
         let Running { operation, .. } =
@@ -622,9 +625,26 @@ impl Disk {
                 self.issue(io, id);
                 None
             }
+            StepOutcome::Finished
+                if matches!(operation, DiskOperation::Read { digest: Digest::Hashes, .. }) =>
+            {
+                self.unhashed.push_back(id);
+                None
+            }
             StepOutcome::Finished => Some(self.finish(io, id, None)),
             StepOutcome::Failed(kind) => Some(self.finish(io, id, Some(kind))),
         }
+    }
+
+    /// True if [`Self::hash_next`] has work.
+    pub(super) fn has_unhashed(&self) -> bool {
+        !self.unhashed.is_empty()
+    }
+
+    /// Completes the oldest read that lacks only its [`Digest::Hashes`]. Hashing is slow, so the caller picks the time.
+    pub(super) fn hash_next(&mut self, io: &mut Io) -> Option<DiskDone> {
+        let id = self.unhashed.pop_front()?;
+        Some(self.finish(io, id, None))
     }
 
     /// Ends an operation: releases its buffers or passes them to the core.

@@ -55,6 +55,10 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// After a request has ended a rest, the timers that are overdue wait so long, to keep out of that request's way.
 const WAKING_TIME: Duration = Duration::from_millis(5);
 
+/// Once a turn of the reactor has lasted this long, each volume hashes only one read in it. Hashing a whole resync
+/// window at once can take a starved reactor longer than the peer timeout, and then no resync ever ends.
+pub(super) const HASHING_TIME: Duration = Duration::from_millis(5);
+
 /// The files, hooks and options that a volume starts with.
 pub(super) struct VolumeParts {
     pub(super) files: VolumeFiles,
@@ -165,6 +169,9 @@ impl<C: Core> Volume<C> {
         if woken && self.due.is_some_and(|at| at <= boot_time()) {
             self.tick();
         }
+        if self.disk.has_unhashed() {
+            self.hash_until(reaped.after(HASHING_TIME));
+        }
         self.pump_copier();
         let now = self.io.now;
         let quiet = self.clients.flush(&mut self.io) + self.peers.flush(&mut self.io);
@@ -189,6 +196,20 @@ impl<C: Core> Volume<C> {
         let only_pings = self.rests && !self.core.keeps_intents();
         let (deadline, ping) = if only_pings { (others, of_core) } else { (self.due, None) };
         Needs { quiet, deadline, rests: self.rests, ping }
+    }
+
+    /// Hashes at least one read for a resync or a verification, and leaves to the next turn what remains at `end`.
+    #[cold]
+    fn hash_until(&mut self, end: Nanos) {
+        while let Some(done) = self.disk.hash_next(&mut self.io) {
+            self.give_done(done);
+            self.settle();
+            if self.disk.has_unhashed() && boot_time() >= end {
+                self.shared.wake();
+                break;
+            }
+        }
+        self.end_batch();
     }
 
     /// The earliest timer of the copier, the clients or the status.

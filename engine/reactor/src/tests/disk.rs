@@ -66,7 +66,7 @@ impl Bench {
     }
 
     fn poll_done(&mut self) -> Option<DiskDone> {
-        self.done.pop_front().or_else(|| self.disk.poll_done())
+        self.done.pop_front().or_else(|| self.disk.poll_done()).or_else(|| self.disk.hash_next(&mut self.io))
     }
 
     fn run(&mut self, op: DiskOp) -> Result<DiskResult, DiskErrorKind> {

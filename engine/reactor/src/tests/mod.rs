@@ -46,6 +46,8 @@ pub(super) struct Shared {
     /// While this is set, the core queues client requests instead of starting them.
     hold: AtomicBool,
     is_idle: AtomicBool,
+    /// Each hashed read uses up the time that a turn has for hashing.
+    is_starved: AtomicBool,
     /// The reactor's thread.
     thread: OnceLock<ThreadId>,
     /// How often the reactor has asked for the core's deadline, which it does in each turn of the volume.
@@ -233,6 +235,11 @@ impl Core for TestCore {
             Doing::PeerRead(session, PeerMsg::ReadRequest { reign, id, blocks }) => {
                 let Ok(DiskResult::Read { payload, hashes, .. }) = done.result else { panic!("read failed") };
                 assert_eq!(hashes.len() as u64, blocks.count);
+                if self.shared.is_starved.load(Ordering::SeqCst) {
+                    self.shared
+                        .note(now, format!("hashed in turn {}", self.shared.turns.load(Ordering::SeqCst)));
+                    std::thread::sleep(crate::volume::HASHING_TIME);
+                }
                 let reply = PeerMsg::ReadReply { reign, id, payload: Some(payload) };
                 self.outputs.push_back(Output::Send(session, reply));
                 self.outputs.push_back(Output::Release(payload.buf));
