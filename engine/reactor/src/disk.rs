@@ -599,7 +599,7 @@ impl Disk {
     /// Returns the result after the last step, unless that is left to [`Self::hash_next`].
     pub(super) fn complete(&mut self, io: &mut Io, id: DiskOpId, result: i32) -> Option<DiskDone> {
         let block = self.geometry.block_size() as usize;
-        let Running { operation, .. } =
+        let Running { operation, began, .. } =
             self.operations.get_mut(&id).expect("only known operations are in the kernel");
         let object = self.objects.get(operation.file());
         let step = match operation {
@@ -620,20 +620,22 @@ impl Disk {
                 StepOutcome::Again
             }
         };
-        match step {
+        let failed = match step {
             StepOutcome::Again => {
                 self.issue(io, id);
-                None
+                return None;
             }
-            StepOutcome::Finished
-                if matches!(operation, DiskOperation::Read { digest: Digest::Hashes, .. }) =>
-            {
-                self.unhashed.push_back(id);
-                None
-            }
-            StepOutcome::Finished => Some(self.finish(io, id, None)),
-            StepOutcome::Failed(kind) => Some(self.finish(io, id, Some(kind))),
+            StepOutcome::Finished => None,
+            StepOutcome::Failed(kind) => Some(kind),
+        };
+        if let Some(histogram) = operation.histogram(&self.meters) {
+            histogram.record(io.now.since(*began));
         }
+        if failed.is_none() && matches!(operation, DiskOperation::Read { digest: Digest::Hashes, .. }) {
+            self.unhashed.push_back(id);
+            return None;
+        }
+        Some(self.finish(io, id, failed))
     }
 
     /// True if [`Self::hash_next`] has work.
@@ -650,11 +652,8 @@ impl Disk {
     /// Ends an operation: releases its buffers or passes them to the core.
     fn finish(&mut self, io: &mut Io, id: DiskOpId, failed: Option<DiskErrorKind>) -> DiskDone {
         let block = self.geometry.block_size() as usize;
-        let Running { operation, wants, began } =
+        let Running { operation, wants, .. } =
             self.operations.remove(&id).expect("an operation finishes once");
-        if let Some(histogram) = operation.histogram(&self.meters) {
-            histogram.record(io.now.since(began));
-        }
         if let DiskOperation::Write(Transfer { target: DiskFile::Store, write: Some(false), .. })
         | DiskOperation::Zero(Zero { target: DiskFile::Store, durable: false, .. }) = operation
         {

@@ -10,11 +10,13 @@ use blkrepl_storage::{OpenFile, VolumeFiles};
 
 use super::*;
 use crate::disk::Disk;
+use crate::meters::Meters;
 use crate::ring::{Hold, Io, RingToken};
 
 struct Bench {
     io: Io,
     disk: Disk,
+    meters: Arc<Meters>,
     done: VecDeque<DiskDone>,
     next: u64,
     /// The CRCs of the last operation that was run.
@@ -25,9 +27,11 @@ struct Bench {
 
 impl Bench {
     fn new(files: VolumeFiles) -> Self {
+        let meters = Arc::default();
         Self {
             io: Io::new(16, 1 << 20).unwrap(),
-            disk: Disk::new(files, Arc::new(|| ()), Arc::default()),
+            disk: Disk::new(files, Arc::new(|| ()), Arc::clone(&meters)),
+            meters,
             done: [].into(),
             next: 0,
             crcs: Vec::new(),
@@ -51,6 +55,12 @@ impl Bench {
             // A search for holes runs on another thread, so the ring cannot wait for it.
             std::thread::sleep(Duration::from_millis(1));
         }
+        self.reap(limit);
+        self.poll_done()
+    }
+
+    /// Runs the ring once, and passes its completions to the disk.
+    fn reap(&mut self, limit: Duration) {
         let mut done = Vec::new();
         let limit = if self.io.in_kernel() == 0 { Duration::ZERO } else { limit };
         self.io.turn(Some(limit), &mut done).unwrap();
@@ -62,7 +72,6 @@ impl Bench {
             let result = self.inject.take().unwrap_or(completion.result);
             self.done.extend(self.disk.complete(&mut self.io, id, result));
         }
-        self.poll_done()
     }
 
     fn poll_done(&mut self) -> Option<DiskDone> {
@@ -121,6 +130,22 @@ fn files(dir: &tempfile::TempDir, size: u64, direct: bool) -> VolumeFiles {
         }
     }
     files
+}
+
+#[test]
+fn the_wait_for_hashing_does_not_count_as_time_of_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut bench = Bench::new(files(&dir, 8 << 20, false));
+    bench.start(DiskOp::Read { blocks: BlockRange::between(0, 1), digest: Digest::Hashes });
+    let is_read = (0..1000).any(|_| {
+        bench.reap(Duration::from_secs(5));
+        bench.disk.has_unhashed()
+    });
+    assert!(is_read);
+    let before = bench.meters.disk_reads.read();
+    assert_eq!(before.count(), 1);
+    assert!(bench.poll_done().unwrap().result.is_ok());
+    assert_eq!(bench.meters.disk_reads.read(), before);
 }
 
 #[test]
