@@ -55,9 +55,11 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// After a request has ended a rest, the timers that are overdue wait so long, to keep out of that request's way.
 const WAKING_TIME: Duration = Duration::from_millis(5);
 
-/// Once a turn of the reactor has lasted this long, each volume hashes only one read in it. Hashing a whole resync
-/// window at once can take a starved reactor longer than the peer timeout, and then no resync ever ends.
+/// Once a turn of the reactor has lasted this long, each volume hashes only [`HASHED_BLOCKS_MIN`] in it. Hashing a
+/// whole resync window at once can take a starved reactor longer than the peer timeout, and then no resync ever ends.
 pub(super) const HASHING_TIME: Duration = Duration::from_millis(5);
+/// The blocks of one chunk of a resync. Scattered blocks come in small reads, and must not get a smaller share.
+const HASHED_BLOCKS_MIN: usize = 64;
 
 /// The files, hooks and options that a volume starts with.
 pub(super) struct VolumeParts {
@@ -198,13 +200,17 @@ impl<C: Core> Volume<C> {
         Needs { quiet, deadline, rests: self.rests, ping }
     }
 
-    /// Hashes at least one read for a resync or a verification, and leaves to the next turn what remains at `end`.
+    /// Hashes the reads of a resync or a verification, and leaves to the next turn what remains at `end`.
     #[cold]
     fn hash_until(&mut self, end: Nanos) {
+        let mut blocks = 0;
         while let Some(done) = self.disk.hash_next(&mut self.io) {
+            if let Ok(DiskResult::Read { hashes, .. }) = &done.result {
+                blocks += hashes.len();
+            }
             self.give_done(done);
             self.settle();
-            if self.disk.has_unhashed() && boot_time() >= end {
+            if blocks >= HASHED_BLOCKS_MIN && self.disk.has_unhashed() && boot_time() >= end {
                 self.shared.wake();
                 break;
             }

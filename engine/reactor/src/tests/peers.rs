@@ -82,20 +82,23 @@ pub(super) fn write_of(start: u64, content: &[u8], seq: u64) -> PeerMsg {
 }
 
 #[test]
-fn a_starved_reactor_returns_to_its_sockets_after_each_hashed_read() {
-    let rig = Rig::new(4 << 20);
-    rig.shared.is_starved.store(true, Ordering::SeqCst);
-    let mut peer = Peer::connect(&rig, 1);
-    let request = |id| PeerMsg::ReadRequest { reign: Reign(1), id, blocks: BlockRange::between(id, id + 1) };
-    let window: Vec<u8> = (0..16).flat_map(|id| Peer::frame(&request(id), &[])).collect();
-    peer.stream.write_all(&window).unwrap();
-    for _ in 0..16 {
-        assert!(matches!(peer.next().0, PeerMsg::ReadReply { payload: Some(_), .. }));
+fn a_starved_reactor_returns_to_its_sockets_after_each_hashed_chunk() {
+    for (len, reads_per_turn) in [(64, 1), (16, 4)] {
+        let rig = Rig::new(8 << 20);
+        rig.shared.is_starved.store(true, Ordering::SeqCst);
+        let mut peer = Peer::connect(&rig, 1);
+        let blocks = |id| BlockRange::between(id * len, (id + 1) * len);
+        let request = |id| PeerMsg::ReadRequest { reign: Reign(1), id, blocks: blocks(id) };
+        let window: Vec<u8> = (0..32).flat_map(|id| Peer::frame(&request(id), &[])).collect();
+        peer.stream.write_all(&window).unwrap();
+        for _ in 0..32 {
+            assert!(matches!(peer.next().0, PeerMsg::ReadReply { payload: Some(_), .. }));
+        }
+        let mut turns = rig.shared.log();
+        turns.retain(|line| line.starts_with("hashed in turn"));
+        let most = turns.chunk_by(PartialEq::eq).map(<[_]>::len).max();
+        assert_eq!(most, Some(reads_per_turn), "{turns:?}");
     }
-    let mut turns = rig.shared.log();
-    turns.retain(|line| line.starts_with("hashed in turn"));
-    turns.dedup();
-    assert_eq!(turns.len(), 16, "{turns:?}");
 }
 
 #[test]
