@@ -35,6 +35,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often systemd is asked the same. Where it cannot be reached, each question fails at once.
 const QUESTIONS_MAX: usize = 20;
+/// The exit code of `nsenter` if it does not find its program.
+const NOT_FOUND: i32 = 127;
 /// What `systemctl is-system-running` prints during a shutdown.
 const STOPPING: &str = "stopping";
 /// Timeout of [`ask`].
@@ -191,7 +193,7 @@ fn ask_systemd(program: &str, args: &[&str], timeout: Duration) -> String {
     let (args, begun, mut out) = (Vec::from_iter(args.iter().map(OsStr::new)), Instant::now(), String::new());
     for _ in 0..QUESTIONS_MAX {
         match child::ask(program, &args, timeout.saturating_sub(begun.elapsed())) {
-            Ok(said) if said.err.is_empty() => return said.out,
+            Ok(said) if said.err.is_empty() || said.status.code() == Some(NOT_FOUND) => return said.out,
             Ok(said) => out = said.out,
             Err(_) => break,
         }
@@ -466,6 +468,22 @@ mod tests {
             let before = Some(RequestCounters { done: 5, in_flight });
             let (_, at) = since((before, begun), Some(RequestCounters { done, in_flight }));
             assert_eq!(at == begun, stands_still, "{done} done, {in_flight} in flight");
+        }
+    }
+
+    #[test]
+    fn systemd_is_asked_again_only_if_an_answer_may_come() {
+        let cases = [
+            ("echo stopping; exit 1", "stopping\n", 1),
+            ("[ $(wc -l <\"$0\") = 3 ] && echo stopping || echo timed out >&2; exit 1", "stopping\n", 3),
+            ("echo timed out >&2; exit 1", "", QUESTIONS_MAX),
+            ("echo no systemctl >&2; exit 127", "", 1),
+        ];
+        for (script, answer, questions) in cases {
+            let tally = tempfile::NamedTempFile::new().unwrap();
+            let args = ["-c", &format!("echo >>\"$0\"; {script}"), tally.path().to_str().unwrap()];
+            assert_eq!(ask_systemd("sh", &args, SERVICES_TIMEOUT), answer, "{script}");
+            assert_eq!(std::fs::read(tally.path()).unwrap().len(), questions, "{script}");
         }
     }
 
