@@ -8,16 +8,19 @@ use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// Longest wait for the end of processes that were killed.
 const KILL_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
+/// Shortest time between two timer interrupts that come from outside.
+const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The machine. Dropping it cuts its power.
 pub(super) struct Machine {
     child: Child,
     requests: ChildStdin,
+    last_alarm: Instant,
     // After the machine, whose processes it would end.
     _leash: Leash,
 }
@@ -34,7 +37,7 @@ impl Machine {
         let requests = child.stdin.take().ok_or_else(|| anyhow!("no pipe to {program}"));
         let ready = requests.and_then(|requests| Ok((requests, Leash::new(child.id())?)));
         match ready {
-            Ok((requests, leash)) => Ok(Self { child, requests, _leash: leash }),
+            Ok((requests, leash)) => Ok(Self { child, requests, last_alarm: Instant::now(), _leash: leash }),
             Err(reason) => {
                 let _ = child.kill();
                 let _ = child.wait();
@@ -46,6 +49,18 @@ impl Machine {
     /// Tells the agent in it that a command waits.
     pub(super) fn request(&mut self, line: &str) -> Result<()> {
         self.requests.write_all(line.as_bytes()).context("write to the machine's serial line")
+    }
+
+    /// Gives User Mode Linux a timer interrupt, if one is due. That kernel sets its timer again only in this interrupt,
+    /// and can drop one (`unblock_signals`). No sleep or timeout in the guest would end after that.
+    ///
+    /// The signal is fatal while the kernel starts or halts.
+    pub(super) fn keep_timer_running(&mut self) -> Result<()> {
+        if self.last_alarm.elapsed() >= ALARM_INTERVAL && self.exited()?.is_none() {
+            self.last_alarm = Instant::now();
+            kill_process(Pid::from_child(&self.child), Signal::ALARM).context("signal a machine")?;
+        }
+        Ok(())
     }
 
     /// Its exit status, if it has ended.

@@ -234,6 +234,9 @@ impl Vm {
     /// # Errors
     /// If it ran into its limit.
     pub fn finished(&self, job: &Job) -> Result<Option<Finished>> {
+        if self.options.kind == Kind::Uml && self.machine.is_some() {
+            self.machine()?.keep_timer_running()?;
+        }
         self.share.take(job)
     }
 
@@ -243,7 +246,7 @@ impl Vm {
     /// If it runs into its limit, or the machine ends before it.
     pub fn finish(&self, job: &Job) -> Result<Finished> {
         loop {
-            if let Some(finished) = self.share.take(job)? {
+            if let Some(finished) = self.finished(job)? {
                 return Ok(finished);
             }
             self.ensure_runs().with_context(|| format!("while {} ran", job.shown))?;
