@@ -35,8 +35,6 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often systemd is asked the same. Where it cannot be reached, each question fails at once.
 const QUESTIONS_MAX: usize = 20;
-/// The exit code of `nsenter` if it does not find its program.
-const NOT_FOUND: i32 = 127;
 /// What `systemctl is-system-running` prints during a shutdown.
 const STOPPING: &str = "stopping";
 /// Timeout of [`ask`].
@@ -193,7 +191,9 @@ fn ask_systemd(program: &str, args: &[&str], timeout: Duration) -> String {
     let (args, begun, mut out) = (Vec::from_iter(args.iter().map(OsStr::new)), Instant::now(), String::new());
     for _ in 0..QUESTIONS_MAX {
         match child::ask(program, &args, timeout.saturating_sub(begun.elapsed())) {
-            Ok(said) if said.err.is_empty() || said.status.code() == Some(NOT_FOUND) => return said.out,
+            Ok(said) if said.err.is_empty() || said.status.code() == Some(child::NOT_FOUND) => {
+                return said.out;
+            }
             Ok(said) => out = said.out,
             Err(_) => break,
         }

@@ -18,6 +18,8 @@ use crate::system_text;
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 /// Pass this as the timeout to wait for a program without a time limit.
 pub const NO_TIMEOUT: Duration = Duration::MAX;
+/// The exit code of a shell, or of `nsenter`, that does not find its program.
+pub const NOT_FOUND: i32 = 127;
 
 /// A program's exit status and output.
 pub struct ChildOutput {

@@ -18,8 +18,6 @@ const RUN_DIR: &str = "/run/blkrepl";
 /// With `oneshot`, `systemd-run` returns only when the tool has exited. The other property keeps systemd from logging
 /// each start and end.
 const PROPERTIES: [&str; 2] = ["Type=oneshot", "LogLevelMax=warning"];
-/// The exit code of a shell that does not find a program.
-const NOT_FOUND: i32 = 127;
 
 /// Runs a tool, and blocks until it exits. A tool that takes longer than `timeout` is not killed, because it may be in
 /// the middle of a change: LVM would leave devices suspended.
@@ -81,7 +79,7 @@ fn outside(
     let systemd = wait(tool, &mut sandbox::outside(unit, properties, dir, &script)?, timeout)?;
     match fs::read_to_string(ended).ok().and_then(|code| code.trim().parse::<u8>().ok()).map(i32::from) {
         None => Err(io::Error::other(format!("systemd has not run {tool}: {}", systemd.err.trim()))),
-        Some(NOT_FOUND) => Err(io::ErrorKind::NotFound.into()),
+        Some(child::NOT_FOUND) => Err(io::ErrorKind::NotFound.into()),
         Some(code) => output(ExitStatus::from_raw(code << 8), File::open(out)?, File::open(err)?),
     }
 }
