@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{
-    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, DiskDone, DiskResult, Output,
-    PeerInput, ReplyData,
+    CHUNK_BLOCKS, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, DiskDone, DiskResult,
+    Output, PeerInput, ReplyData,
 };
 use blkrepl_core::types::{Nanos, ReplicaStatus};
 use blkrepl_core::wire::{Established, SessionId};
@@ -55,11 +55,9 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// After a request has ended a rest, the timers that are overdue wait so long, to keep out of that request's way.
 const WAKING_TIME: Duration = Duration::from_millis(5);
 
-/// Once a turn of the reactor has lasted this long, each volume hashes only [`HASHED_BLOCKS_MIN`] in it. Hashing a
+/// Once a turn of the reactor has lasted this long, each volume hashes only [`CHUNK_BLOCKS`] in it. Hashing a
 /// whole resync window at once can take a starved reactor longer than the peer timeout, and then no resync ever ends.
 pub(super) const HASHING_TIME: Duration = Duration::from_millis(5);
-/// The blocks of one chunk of a resync. Scattered blocks come in small reads, and must not get a smaller share.
-const HASHED_BLOCKS_MIN: usize = 64;
 
 /// The files, hooks and options that a volume starts with.
 pub(super) struct VolumeParts {
@@ -203,14 +201,15 @@ impl<C: Core> Volume<C> {
     /// Hashes the reads of a resync or a verification, and leaves to the next turn what remains at `end`.
     #[cold]
     fn hash_until(&mut self, end: Nanos) {
+        // Blocks count, not reads: scattered blocks come in small reads, and must not get a smaller share.
         let mut blocks = 0;
         while let Some(done) = self.disk.hash_next(&mut self.io) {
             if let Ok(DiskResult::Read { hashes, .. }) = &done.result {
-                blocks += hashes.len();
+                blocks += hashes.len() as u64;
             }
             self.give_done(done);
             self.settle();
-            if blocks >= HASHED_BLOCKS_MIN && self.disk.has_unhashed() && boot_time() >= end {
+            if blocks >= CHUNK_BLOCKS && self.disk.has_unhashed() && boot_time() >= end {
                 self.shared.wake();
                 break;
             }

@@ -80,6 +80,7 @@ pub use io::{
     VerifyMode,
 };
 pub use sums_cache::SumsCache;
+pub use walker::CHUNK_BLOCKS;
 
 /// The state machine of one replica of one volume. It does no I/O: a driver feeds it inputs and polls its outputs.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use super::local::range_lock::{LockId, RangeLocks};
 use crate::types::{BlockRange, Nanos};
 
 /// The most blocks in one chunk: 256 KiB. A client write to these blocks may have to wait for the whole chunk.
-pub(super) const CHUNK_BLOCKS: u64 = 64;
+pub const CHUNK_BLOCKS: u64 = 64;
 
 /// When a walk last began a chunk.
 #[derive(Clone, Copy, Debug)]
