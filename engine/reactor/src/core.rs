@@ -1,7 +1,7 @@
 //! The interface through which the reactor drives the sans-IO core of one volume.
 
 use blkrepl_core::replica::{
-    ClientInput, CommandError, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode,
+    ClientInput, CommandError, DiskDone, DiskOpId, Lease, Output, PeerInput, Replica, VerifyMode,
 };
 use blkrepl_core::types::{
     BlockIndex, BlockRange, ConfigView, Member, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport,
@@ -18,6 +18,8 @@ pub(crate) trait Core {
     fn handle_client(&mut self, now: Nanos, input: ClientInput);
     /// Handles the completion of a disk operation.
     fn handle_disk(&mut self, now: Nanos, done: DiskDone);
+    /// Notes that the disk has answered a read, which completes after its hashing.
+    fn handle_unhashed(&mut self, id: DiskOpId);
     /// Handles a peer's message, or the start or end of a session to a peer.
     fn handle_peer(&mut self, now: Nanos, input: PeerInput);
     /// Handles a config of the volume that Raft has committed.
@@ -120,6 +122,9 @@ impl Core for Replica {
     }
     fn handle_disk(&mut self, now: Nanos, done: DiskDone) {
         Self::handle_disk(self, now, done);
+    }
+    fn handle_unhashed(&mut self, id: DiskOpId) {
+        Self::handle_unhashed(self, id);
     }
     fn handle_peer(&mut self, now: Nanos, input: PeerInput) {
         Self::handle_peer(self, now, input);

@@ -643,6 +643,11 @@ impl Disk {
         !self.unhashed.is_empty()
     }
 
+    /// The newest read that [`Self::complete`] has left to [`Self::hash_next`].
+    pub(super) fn last_unhashed(&self) -> Option<DiskOpId> {
+        self.unhashed.back().copied()
+    }
+
     /// Completes the oldest read that lacks only its [`Digest::Hashes`]. Hashing is slow, so the caller picks the time.
     pub(super) fn hash_next(&mut self, io: &mut Io) -> Option<DiskDone> {
         let id = self.unhashed.pop_front()?;

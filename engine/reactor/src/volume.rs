@@ -275,6 +275,8 @@ impl<C: Core> Volume<C> {
                 }
                 if let Some(done) = self.disk.complete(&mut self.io, id, result) {
                     self.give_done(done);
+                } else if self.disk.last_unhashed() == Some(id) {
+                    self.core.handle_unhashed(id);
                 }
                 self.settle();
             }

@@ -140,6 +140,12 @@ impl Replica {
         self.maintain_soon();
     }
 
+    /// Notes that the disk has answered a read, whose completion follows when the driver has hashed the blocks. That
+    /// wait does not count toward the disk timeout.
+    pub fn handle_unhashed(&mut self, id: DiskOpId) {
+        self.local.disk.mark_answered(id);
+    }
+
     /// Handles a message from a peer, or the start or end of a session.
     pub fn handle_peer(&mut self, now: Nanos, input: PeerInput) {
         self.advance(now, !input.is_routine());

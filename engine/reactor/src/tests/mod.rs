@@ -48,6 +48,8 @@ pub(super) struct Shared {
     is_idle: AtomicBool,
     /// Each hashed read uses up the time that a turn has for hashing.
     is_starved: AtomicBool,
+    /// How many reads were reported as answered before their hashing.
+    unhashed: AtomicUsize,
     /// The reactor's thread.
     thread: OnceLock<ThreadId>,
     /// How often the reactor has asked for the core's deadline, which it does in each turn of the volume.
@@ -211,6 +213,11 @@ impl Core for TestCore {
                 }
             }
         }
+    }
+
+    fn handle_unhashed(&mut self, id: DiskOpId) {
+        assert!(matches!(self.doing[&id], Doing::PeerRead(..)));
+        self.shared.unhashed.fetch_add(1, Ordering::SeqCst);
     }
 
     fn handle_disk(&mut self, now: Nanos, done: DiskDone) {

@@ -98,6 +98,7 @@ fn a_starved_reactor_returns_to_its_sockets_after_each_hashed_chunk() {
         turns.retain(|line| line.starts_with("hashed in turn"));
         let most = turns.chunk_by(PartialEq::eq).map(<[_]>::len).max();
         assert_eq!(most, Some(reads_per_turn), "{turns:?}");
+        assert_eq!(rig.shared.unhashed.load(Ordering::SeqCst), 32);
     }
 }
 

@@ -97,6 +97,8 @@ struct InFlight {
     lock: Option<LockId>,
     /// The operation may take long on a healthy disk, because of its range.
     is_long: bool,
+    /// The disk has answered this read, which only waits for its hashing.
+    is_answered: bool,
     watch: Option<Watch>,
     /// For a write of blocks: whether it is durable.
     durable: Option<bool>,
@@ -167,6 +169,11 @@ impl DiskBook {
         self.ops.get(&id)?.watch
     }
 
+    /// Records that the disk has answered a read, which then cannot become [`overdue`](Self::overdue).
+    pub(crate) fn mark_answered(&mut self, id: DiskOpId) {
+        self.ops.get_mut(&id).expect("a read is answered before it completes").is_answered = true;
+    }
+
     /// Removes a completed operation. Returns its purpose, and the disk lock to release after the result is handled.
     pub(crate) fn complete(&mut self, id: DiskOpId) -> (DiskPurpose, Option<LockId>) {
         let waits_for_meta = self.ops.values().next().is_some_and(InFlight::is_meta);
@@ -209,10 +216,10 @@ impl DiskBook {
         !self.is_idle() && self.ops.values().all(|op| !op.is_long)
     }
 
-    /// True if any disk operation has been in flight for longer than `limit`. Operations that grow the volume are
+    /// True if any disk operation has been unanswered for longer than `limit`. Operations that grow the volume are
     /// exempt, since they may take long.
     pub(crate) fn overdue(&self, now: Nanos, limit: Duration) -> bool {
-        let oldest = self.ops.values().find(|op| !op.purpose.prepares());
+        let oldest = self.ops.values().find(|op| !op.is_answered && !op.purpose.prepares());
         oldest.is_some_and(|op| now.since(op.since) > limit)
     }
 }
@@ -244,7 +251,10 @@ impl Local {
             _ => {}
         }
         let again = is_kept.then(|| Box::new(op.clone()));
-        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long, watch, durable, again });
+        let (since, is_answered) = (self.now, false);
+        self.disk
+            .ops
+            .insert(id, InFlight { since, purpose, lock, is_long, is_answered, watch, durable, again });
         let wants = match op {
             DiskOp::SumsOf(_) => &[SumKind::Hash, SumKind::Crc],
             _ => watch.map_or(&[][..], |watch| watch.wants),

@@ -9,7 +9,7 @@ use super::super::{Flaw, Verified, VerifyMode};
 use super::world::{BLOCK, Hang};
 use super::{Options, ROTTEN, World, node, until_sent};
 use crate::replica::error::CommandError;
-use crate::types::{BlockRange, Nanos};
+use crate::types::{BlockRange, Health, Nanos};
 
 const BLOCKS: u64 = 200;
 
@@ -400,4 +400,22 @@ fn verify_cut_short_by_a_failover_leaves_the_good_copy_as_it_is() {
         left.insert(world.nodes[&node(2)].disk.data.iter().filter(|tag| **tag == ROTTEN).count());
     }
     assert!(left.contains(&0) && left.contains(&4) && left.len() > 2, "the cuts span the repair: {left:?}");
+}
+
+#[test]
+fn a_read_that_waits_for_its_hashing_is_not_overdue_and_hides_no_request_that_is() {
+    let mut world = filled(2, 1);
+    hang(&mut world, 1, &[Hang::Read]);
+    begin(&mut world, 0, false).unwrap();
+    world.run(2);
+    let reads = Vec::from_iter(world.nodes[&node(1)].pending.iter().map(|request| request.id));
+    let (newest, older) = reads.split_last().unwrap();
+    assert!(!older.is_empty());
+    older.iter().for_each(|id| world.replica(node(1)).handle_unhashed(*id));
+    world.pass(world.config.settings.disk_timeout + Duration::from_secs(1));
+    assert!(
+        matches!(world.replica(node(1)).status().health, Health::Unhealthy(why) if why.contains("unanswered"))
+    );
+    world.replica(node(1)).handle_unhashed(*newest);
+    assert_eq!(world.replica(node(1)).status().health, Health::Healthy);
 }
