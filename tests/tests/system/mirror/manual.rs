@@ -64,6 +64,17 @@ pub(super) fn wait_service(fleet: &Fleet, site: Site, state: &str) -> Result<()>
     })
 }
 
+/// The page's step for a client that died with its site. An orderly stop of the service has ended that attachment
+/// already, but a service that was fenced during the outage need not start again before the sites meet.
+fn detach_dead_clients(fleet: &Fleet, site: Site) -> Result<()> {
+    for volume in fleet.status(site.asked())?.volumes {
+        if let Some(host) = volume.more["attached"].as_str() {
+            site.must(fleet, &format!("detach {} --client {host}", volume.name))?;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn the_guide_leads_from_two_empty_sites_through_a_disaster() {
     if let Some(reason) = services::unavailable() {
@@ -93,6 +104,7 @@ fn the_guide_leads_from_two_empty_sites_through_a_disaster() {
                 serve(fleet, site.asked())?;
                 site.wait_role(fleet, "superseded")?;
                 wait_service(fleet, site, "stopped")?;
+                detach_dead_clients(fleet, site)?;
             }
             // The test's own client stays attached for a moment after it has left.
             let said = wait_for(line, FAILOVER_LIMIT, || {
