@@ -596,18 +596,21 @@ impl Io {
     }
 
     /// Sends a command to a ublk queue. It completes with the next request for the tag; until then, keep `file` open.
-    pub(super) fn fetch(
-        &mut self,
-        file: &OwnedFd,
-        command: u32,
-        argument: [u8; 16],
-        (index, tag): (u32, u16),
-    ) {
-        let entry = opcode::UringCmd16::new(types::Fd(file.as_raw_fd()), command).cmd(argument).build();
-        self.ring
-            .borrow_mut()
-            .backlog
-            .push_front(entry.user_data(FETCH | u64::from(index) << 16 | u64::from(tag)));
+    pub(super) fn fetch(&mut self, file: &OwnedFd, command: u32, argument: [u8; 16], of: (u32, u16)) {
+        self.push_fetch(
+            opcode::UringCmd16::new(types::Fd(file.as_raw_fd()), command).cmd(argument).build(),
+            of,
+        );
+    }
+
+    /// Completes like a fetch, but in the next turn, and without a request.
+    pub(super) fn fetch_nothing(&mut self, of: (u32, u16)) {
+        self.push_fetch(opcode::Nop::new().build(), of);
+    }
+
+    fn push_fetch(&mut self, entry: Entry, (index, tag): (u32, u16)) {
+        let entry = entry.user_data(FETCH | u64::from(index) << 16 | u64::from(tag));
+        self.ring.borrow_mut().backlog.push_front(entry);
     }
 
     /// Keeps the mount namespace until all operations of the ring have ended. Otherwise the ring's thread may unmount

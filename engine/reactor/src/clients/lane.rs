@@ -31,7 +31,7 @@ impl Connection {
         if self.socket.staging.len() > 0 {
             return Some(ClientFrame::Violation("a request beside those of the ublk queue".into()));
         }
-        Some(ClientFrame::Request(self.protocol.vet(lane.with(|tags| tags.take())??)))
+        Some(ClientFrame::Request(self.protocol.vet(lane.with(|tags| tags.take_in_turn())??)))
     }
 
     /// Answers a request of the queue. `result` has the data of a read, or is `None` for a failure. False if the

@@ -196,6 +196,7 @@ impl Queues {
             let Some(queue) = self.queues.get_mut(&index) else { continue };
             match &mut queue.route {
                 Route::Serve(lane, _) if lane.strong_count() > 0 => {
+                    queue.tags.borrow_mut().begin_turn();
                     return lane.upgrade().map(|lane| lane.client);
                 }
                 Route::Relay(relay) => {

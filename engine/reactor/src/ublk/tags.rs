@@ -22,6 +22,11 @@ const F_NOUNMAP: u32 = 1 << 15;
 const DATA_START: u64 = 0x8000_0000;
 const DATA_STRIDE: u64 = 1 << 25;
 const DESCRIPTORS_LEN: usize = DEPTH as usize * size_of::<Descriptor>();
+/// In one turn, a reactor takes no further request after so many bytes. A full queue has 128 MiB, and the reactor
+/// answers no peer while it copies.
+const TURN_LEN: u64 = 1 << 20;
+/// The tag of the completion that gives the queue another turn.
+const NEXT_TURN: u16 = u16::MAX;
 
 /// `ublksrv_io_desc`.
 #[derive(Clone, Copy)]
@@ -61,6 +66,11 @@ impl Descriptor {
     }
 }
 
+/// The bytes that are copied for a request.
+fn data_len(request: &FrontRequest) -> u64 {
+    if matches!(request.op, FrontOp::Read | FrontOp::Write) { request.len } else { 0 }
+}
+
 pub(crate) struct Tags {
     io: Io,
     index: u32,
@@ -73,9 +83,16 @@ pub(crate) struct Tags {
     taken: Vec<Option<FrontRequest>>,
     /// The number of fetches in the kernel, or on their way there.
     pub(super) fetching: u16,
+    /// The bytes of the requests that were taken in this turn.
+    turn_len: u64,
 }
 
 impl Tags {
+    fn new(io: Io, index: u32, file: OwnedFd) -> Self {
+        let (waiting, taken) = (VecDeque::with_capacity(DEPTH.into()), vec![None; DEPTH.into()]);
+        Self { io, index, file, descriptors: null_mut(), waiting, taken, fetching: 0, turn_len: 0 }
+    }
+
     /// Makes the calling thread the holder.
     ///
     /// Linux 6.12 cannot recover a queue whose holder was killed between two of its first fetches, or between the
@@ -86,8 +103,7 @@ impl Tags {
         if io.submit()? < DEPTH.into() {
             return Err(Errno::NOSPC);
         }
-        let (waiting, taken) = (VecDeque::with_capacity(DEPTH.into()), vec![None; DEPTH.into()]);
-        let mut tags = Self { io, index, file, descriptors: null_mut(), waiting, taken, fetching: 0 };
+        let mut tags = Self::new(io, index, file);
         (0..DEPTH).for_each(|tag| tags.fetch(FETCH_REQ, tag, 0));
         let _the_next_turn_submits_them = tags.io.submit();
         // SAFETY: a new mapping, at an address that the kernel chooses.
@@ -111,7 +127,7 @@ impl Tags {
     pub(super) fn fetched(&mut self, tag: u16, result: i32) -> bool {
         self.fetching = self.fetching.saturating_sub(1);
         if result < 0 || tag >= DEPTH {
-            return false;
+            return tag == NEXT_TURN;
         }
         // SAFETY: the table has `DEPTH` entries, and the kernel leaves this one alone until its answer.
         match unsafe { self.descriptors.add(tag.into()).read_volatile() }.request(tag) {
@@ -122,9 +138,28 @@ impl Tags {
     }
 
     /// The next request for the route. Its handle is its tag.
-    pub(crate) fn take(&mut self) -> Option<FrontRequest> {
+    pub(super) fn take(&mut self) -> Option<FrontRequest> {
         let request = self.waiting.pop_front()?;
         self.taken[request.handle as usize] = Some(request);
+        Some(request)
+    }
+
+    /// Call this after the completions of a turn, for [`Self::take_in_turn`].
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_len = 0;
+    }
+
+    /// Like [`Self::take`], but leaves the requests beyond [`TURN_LEN`] to another turn, which it asks for.
+    pub(crate) fn take_in_turn(&mut self) -> Option<FrontRequest> {
+        if self.turn_len >= TURN_LEN {
+            return None;
+        }
+        let request = self.take()?;
+        self.turn_len += data_len(&request);
+        if self.turn_len >= TURN_LEN && !self.waiting.is_empty() {
+            self.fetching += 1;
+            self.io.fetch_nothing((self.index, NEXT_TURN));
+        }
         Some(request)
     }
 
@@ -156,7 +191,7 @@ impl Tags {
     pub(crate) fn answer(&mut self, handle: u64, is_done: bool) {
         let Some(request) = self.taken(handle) else { return };
         self.taken[handle as usize] = None;
-        let moved = if matches!(request.op, FrontOp::Read | FrontOp::Write) { request.len as i32 } else { 0 };
+        let moved = data_len(&request) as i32;
         self.fetch(COMMIT_AND_FETCH_REQ, handle as u16, if is_done { moved } else { -libc::EIO });
     }
 }
@@ -173,7 +208,33 @@ impl Drop for Tags {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::ring::{QueueEvent, RingToken};
+
+    #[test]
+    fn a_full_queue_of_large_requests_is_taken_in_turns_that_it_asks_for() {
+        let (read, write, trim) = (0, 1, 3);
+        for (op_flags, sectors, per_turn) in
+            [(write, 2048, 1), (read, 512, 4), (write, 8, 128), (trim, 2048, 128)]
+        {
+            let mut tags = Tags::new(Io::new(8, 0).unwrap(), 7, tempfile::tempfile().unwrap().into());
+            let descriptor = Descriptor { op_flags, sectors, start: 0, address: 0 };
+            tags.waiting.extend((0..DEPTH).filter_map(|tag| descriptor.request(tag)));
+            for later_turns in (0..usize::from(DEPTH) / per_turn).rev() {
+                tags.begin_turn();
+                assert_eq!(std::iter::from_fn(|| tags.take_in_turn()).count(), per_turn);
+                if later_turns > 0 {
+                    let mut done = Vec::new();
+                    tags.io.turn(Some(Duration::from_secs(5)), &mut done).unwrap();
+                    assert_eq!(done[0].token, RingToken::Queue(QueueEvent::Fetched(7, NEXT_TURN)));
+                    assert!(tags.fetched(NEXT_TURN, done[0].result));
+                }
+                assert_eq!(tags.fetching, 0);
+            }
+        }
+    }
 
     #[test]
     fn a_descriptor_keeps_its_flags_and_sizes_no_buffer_beyond_the_limit() {
