@@ -44,6 +44,7 @@ pub fn run() -> Result<()> {
     run_ok("resize2fs", &[mapped.device()], SYNC_LIMIT)?;
     files::make_random(&new, CONTENT, 2)?;
     // Another connection has the size, too.
+    cluster.volume_status()?.all_in_sync()?;
     cluster.kill(&primary)?;
     File::open(&new)?.sync_all()?;
     cluster.restart(&primary)?;

@@ -43,13 +43,13 @@ pub fn run(kind: FileSystem, count: u32) -> Result<()> {
     under_load(kind, |name, cluster, mapped, load| faults(name, count, cluster, mapped, load))
 }
 
-/// In a slow machine, the usual leases would end, and a resync would yield to every request.
+/// In a slow machine, the usual leases and peer timeouts would end, and a resync would yield to every request.
 pub(super) fn start_cluster(size: u64) -> Result<Cluster> {
     if !super::is_slow() {
         return Cluster::start(ClusterOptions::sized(size));
     }
     let cluster = Cluster::start(ClusterOptions::sized(size).long_lease().brief_intents())?;
-    cluster.must("volume set vol0 --resync-latency 1s").map(|_| cluster)
+    cluster.must("volume set vol0 --resync-latency 1s --peer-timeout 5s").map(|_| cluster)
 }
 
 /// Runs `faults` while the databases work, and checks everything afterwards.

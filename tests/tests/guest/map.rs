@@ -63,7 +63,7 @@ fn with_machine(way: Way, name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) 
     let mut consoles = String::new();
     let result = machine(way).and_then(|mut vm| {
         let made = run_in(&vm, &format!("mkfs.ext4 -q {}", vm.device(0)), CHECK_LIMIT);
-        let result = made.and_then(|()| mount_disk(&vm)).and_then(|()| body(&mut vm));
+        let result = made.and_then(|()| mount_disk(&vm)).and_then(|()| with_evidence(&mut vm, body));
         consoles = vm.consoles();
         let kept = vm.share().join("evidence");
         if result.is_err()
@@ -141,7 +141,7 @@ fn cuts_of_power(way: Way, name: &str, cut: impl Fn(&mut Vm, u32, &mut Random) -
         step(name, &format!("seed {seed}"));
         let mut random = Random::new(seed);
         for round in 0..rounds() {
-            measured(name, &with_evidence(vm, |vm| cut(vm, round, &mut random))?);
+            measured(name, &cut(vm, round, &mut random)?);
         }
         Ok(())
     });
