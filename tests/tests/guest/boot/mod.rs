@@ -135,6 +135,10 @@ fn map_snapshot(vm: &Vm) -> Result<()> {
         blkrepl map vol0@sun 2>&1 | grep \"no snapshot or bookmark named 'sun'\"
         systemctl start blkrepl-map@vol0@mon")?;
     vm.until("test -e /dev/blkrepl/vol0@mon")?;
+    // The move needs the secondary. In this slow machine, its resync after the boot may still be running.
+    run("blkrepl volume set vol0 --peer-timeout 5s --resync-latency 1s")?;
+    let show = "blkrepl --admin /disk/nodes/n1/admin.sock volume show vol0 --json";
+    vm.until(&format!("{show} | jq -e '.in_sync | length == 2'"))?;
     run(r#"[ "$(blockdev --getro /dev/blkrepl/vol0@mon)" = 1 ]
         udevadm settle
         [ "$(udevadm info /dev/blkrepl/vol0@mon | grep '^L:')" = 'L: -100' ]
