@@ -225,7 +225,7 @@ impl Session {
         if header.len == 0 || !header.offset.is_multiple_of(align) || !header.len.is_multiple_of(align) {
             return Err(ClientError::Invalid);
         }
-        if matches!(op, FrontOp::Read | FrontOp::Write) && header.len > u64::from(self.max_payload) {
+        if op.carries_data() && header.len > u64::from(self.max_payload) {
             return Err(ClientError::Invalid);
         }
         let inside = header.offset.checked_add(header.len).is_some_and(|end| end <= self.size);

@@ -207,6 +207,11 @@ impl FrontRequest {
 }
 
 impl FrontOp {
+    /// True if the bytes of the range travel with the request or with its reply.
+    pub fn carries_data(self) -> bool {
+        matches!(self, Self::Read | Self::Write)
+    }
+
     /// True if the operation changes the volume.
     pub(super) fn changes(self) -> bool {
         matches!(self, Self::Write | Self::Trim | Self::WriteZeroes)

@@ -444,12 +444,13 @@ impl Clients {
     /// once, that is, a permitted trim or hole punch, or a flush.
     fn begin(&mut self, conn: ConnId, request: FrontRequest) -> Option<Parsed> {
         let range = ByteRange { offset: request.offset, len: request.len };
-        let carries_data = matches!(request.op, FrontOp::Read | FrontOp::Write);
         let valid = match request.op {
             FrontOp::Flush => true,
             // An empty request is valid at any offset.
             _ if request.len == 0 => true,
-            _ => self.geometry.contains(range) && !(carries_data && request.len > CLIENT_LEN_MAX),
+            _ => {
+                self.geometry.contains(range) && !(request.op.carries_data() && request.len > CLIENT_LEN_MAX)
+            }
         };
         let connection = self.connections.get_mut(&conn)?;
         if request.error.is_some() || !valid {

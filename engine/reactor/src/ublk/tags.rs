@@ -68,7 +68,7 @@ impl Descriptor {
 
 /// The bytes that are copied for a request.
 fn data_len(request: &FrontRequest) -> u64 {
-    if matches!(request.op, FrontOp::Read | FrontOp::Write) { request.len } else { 0 }
+    if request.op.carries_data() { request.len } else { 0 }
 }
 
 pub(crate) struct Tags {
