@@ -638,11 +638,6 @@ impl Disk {
         Some(self.finish(io, id, failed))
     }
 
-    /// True if [`Self::hash_next`] has work.
-    pub(super) fn has_unhashed(&self) -> bool {
-        !self.unhashed.is_empty()
-    }
-
     /// The newest read that [`Self::complete`] has left to [`Self::hash_next`].
     pub(super) fn last_unhashed(&self) -> Option<DiskOpId> {
         self.unhashed.back().copied()

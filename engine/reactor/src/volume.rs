@@ -169,7 +169,7 @@ impl<C: Core> Volume<C> {
         if woken && self.due.is_some_and(|at| at <= boot_time()) {
             self.tick();
         }
-        if self.disk.has_unhashed() {
+        if self.disk.last_unhashed().is_some() {
             self.hash_until(reaped.after(HASHING_TIME));
         }
         self.pump_copier();
@@ -209,7 +209,7 @@ impl<C: Core> Volume<C> {
             }
             self.give_done(done);
             self.settle();
-            if blocks >= CHUNK_BLOCKS && self.disk.has_unhashed() && boot_time() >= end {
+            if blocks >= CHUNK_BLOCKS && self.disk.last_unhashed().is_some() && boot_time() >= end {
                 self.shared.wake();
                 break;
             }

@@ -139,7 +139,7 @@ fn the_wait_for_hashing_does_not_count_as_time_of_the_disk() {
     bench.start(DiskOp::Read { blocks: BlockRange::between(0, 1), digest: Digest::Hashes });
     let is_read = (0..1000).any(|_| {
         bench.reap(Duration::from_secs(5));
-        bench.disk.has_unhashed()
+        bench.disk.last_unhashed().is_some()
     });
     assert!(is_read);
     let before = bench.meters.disk_reads.read();
