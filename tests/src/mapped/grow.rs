@@ -43,8 +43,9 @@ pub fn run() -> Result<()> {
     measured("vm_map grow", &format!("command and device took {}", human(started.elapsed())));
     run_ok("resize2fs", &[mapped.device()], SYNC_LIMIT)?;
     files::make_random(&new, CONTENT, 2)?;
-    // Another connection has the size, too.
+    // The burst of writes has not cost the volume its secondary.
     cluster.volume_status()?.all_in_sync()?;
+    // Another connection has the size, too.
     cluster.kill(&primary)?;
     File::open(&new)?.sync_all()?;
     cluster.restart(&primary)?;

@@ -18,6 +18,8 @@ use blkrepl_tests::vm::{DiskKind, Init, Vm, Way, text_of, unavailable};
 const NAME: &str = "vm_boot";
 const LIMIT: Duration = Duration::from_secs(180);
 const DISK: u64 = 1 << 30;
+/// Has the commands of a script ask this machine's node.
+const ASK_N1: &str = "export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock";
 
 /// A cluster of three nodes in /etc: this machine's, and two others that have copies of its unit (and
 /// would stop on their own machines, later than what is mounted on this one).
@@ -121,8 +123,7 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
 /// A snapshot of a mounted file system is mapped by the unit, has a name, follows its primary, and is mounted as the
 /// manual says.
 fn map_snapshot(vm: &Vm) -> Result<()> {
-    let run =
-        |script: &str| vm.ok(&format!("set -e; export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock\n{script}"));
+    let run = |script: &str| vm.ok(&format!("set -e; {ASK_N1}\n{script}"));
     run("systemctl start blkrepl-map@vol0")?;
     vm.until("test -e /dev/blkrepl/vol0")?;
     run("mountpoint -q /srv/db || mount /srv/db
@@ -137,8 +138,7 @@ fn map_snapshot(vm: &Vm) -> Result<()> {
     vm.until("test -e /dev/blkrepl/vol0@mon")?;
     // The move needs the secondary. In this slow machine, its resync after the boot may still be running.
     run("blkrepl volume set vol0 --peer-timeout 5s --resync-latency 1s")?;
-    let show = "blkrepl --admin /disk/nodes/n1/admin.sock volume show vol0 --json";
-    vm.until(&format!("{show} | jq -e '.in_sync | length == 2'"))?;
+    vm.until(&format!("{ASK_N1}; blkrepl volume show vol0 --json | jq -e '.in_sync | length == 2'"))?;
     run(r#"[ "$(blockdev --getro /dev/blkrepl/vol0@mon)" = 1 ]
         udevadm settle
         [ "$(udevadm info /dev/blkrepl/vol0@mon | grep '^L:')" = 'L: -100' ]
@@ -177,7 +177,6 @@ echo first >&3
 while :; do sleep 0.1; done
 END
 chmod 755 /usr/local/bin/late-writer
-export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
 for way in hand fstab unit own bare; do
     mkdir /srv/$way
     blkrepl volume create $way --size 32MiB
@@ -238,7 +237,7 @@ fn power_off(vm: &mut Vm) -> Result<()> {
     vm.wait_started(LIMIT)?;
     vm.until("test -e /dev/blkrepl/vol0")?;
     let fstab = documented()?.1.replace("vol0", "fstab").replace(" /srv ", " /srv/fstab ");
-    vm.ok(&format!("FSTAB='{fstab}'\n{WAYS}\n{BUSY_SYSTEMD}"))?;
+    vm.ok(&format!("FSTAB='{fstab}'\n{ASK_N1}\n{WAYS}\n{BUSY_SYSTEMD}"))?;
     vm.start("journalctl -b -f -n 300 -o short-precise -t blkrepl -t systemd >/dev/vm-log 2>&1", LIMIT)?;
     let begun = Instant::now();
     vm.shut_down()?;
