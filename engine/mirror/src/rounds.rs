@@ -226,10 +226,14 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 let is_turn = std::mem::replace(&mut is_turn_of_errands, true);
                 let errands = Errands::allowed(&own, &far).filter(|_| is_turn && is_whole && !is_blocked);
                 let waits = !is_whole || is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL;
-                if self.lead(&record, waits, far.is_changing(), errands).await? {
+                let has_worked = self.lead(&record, waits, far.is_changing(), errands).await?;
+                // During a switch, the clients would wait for the count.
+                if !(has_worked && is_hurried) {
+                    unsent = self.count_unsent().await;
+                }
+                if has_worked {
                     continue;
                 }
-                unsent = self.count_unsent().await;
             } else if let Some(step) = reaction(&record, &far) {
                 self.commit(step).await?;
                 continue;

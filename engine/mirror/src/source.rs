@@ -123,7 +123,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             return Err(unexpected("the end of the pass"));
         };
 
-        self.far_time = recovery.map(|_| pass.time).or(self.far_time);
+        if recovery.is_some() {
+            (self.far_time, self.far_point) = (Some(pass.time), Some(pass.point));
+        }
         self.note_contact().await?;
         self.count_pass();
         self.tidy(&after, &still_needed(&holding, pass.point, recovery.is_some()), None).await?;

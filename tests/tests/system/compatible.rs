@@ -368,16 +368,8 @@ fn be_refused(cluster: &Cluster) -> Result<()> {
     proc::refused(&proc::run(join.arg("--config").arg(dir.join("node.toml")), COMMAND_LIMIT)?, &["used up"])
 }
 
-/// The answers to those, and to HTTP; and each series of the metrics, by its name and the names of its labels.
-fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<String>)> {
-    let get = |path: &str| -> Result<String> {
-        let (mut stream, mut answer) = (TcpStream::connect(http)?, String::new());
-        stream.set_read_timeout(Some(FAILOVER_LIMIT))?;
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {http}\r\n\r\n").as_bytes())?;
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("no HTTP")?;
-        Ok(format!("{} {body}", head.split(' ').nth(1).unwrap_or_default()))
-    };
+/// The answers to those.
+fn answers_of_second(cluster: &Cluster) -> Result<Value> {
     cluster.cli("n1", &["move", "vol0", "--to", "n1"])?.ok()?;
     connect_any(&cluster.targets()?, FAILOVER_LIMIT)?.write(0, &[1; 4096])?;
     let mut answers = serde_json::Map::new();
@@ -388,7 +380,20 @@ fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<S
         answers.insert(asked.into(), answer);
     }
     be_refused(cluster)?;
-    let mut named = BTreeSet::new();
+    Ok(answers.into())
+}
+
+/// The answers to HTTP; and each series of the metrics, by its name and the names of its labels.
+fn answers_of_http(http: &str) -> Result<(Value, BTreeSet<String>)> {
+    let get = |path: &str| -> Result<String> {
+        let (mut stream, mut answer) = (TcpStream::connect(http)?, String::new());
+        stream.set_read_timeout(Some(FAILOVER_LIMIT))?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {http}\r\n\r\n").as_bytes())?;
+        stream.read_to_string(&mut answer)?;
+        let (head, body) = answer.split_once("\r\n\r\n").context("no HTTP")?;
+        Ok(format!("{} {body}", head.split(' ').nth(1).unwrap_or_default()))
+    };
+    let (mut answers, mut named) = (serde_json::Map::new(), BTreeSet::new());
     for path in ["/", "/services", "/services/job", "/services/job/here", "/services/none", "/metrics"] {
         let answer = get(path)?;
         let (code, body) = answer.split_once(' ').unwrap_or_default();
@@ -453,11 +458,10 @@ fn what_monitors_read_is_still_there(release: Release) {
     with_released(release, "compatible_monitors", |cluster, program| {
         let standby =
             (release == Release::THIRD).then(|| use_third_features(cluster, program)).transpose()?;
-        let answers = |cluster: &Cluster, http: &str, round: &str| -> Result<_> {
+        let answers = |cluster: &Cluster, round: &str| -> Result<_> {
             let later =
                 standby.as_ref().map(|standby| answers_of_third(cluster, standby, round)).transpose()?;
-            let (answers, named) = answers_of_second(cluster, http)?;
-            Ok((json!({"second": answers, "third": later}), named))
+            Ok(json!({"second": answers_of_second(cluster)?, "third": later}))
         };
         let client = cluster.dir().join("client").display().to_string();
         cluster.cli("n1", &["client", "add", "web", "--volume", "vol0", "--dir", &client])?.ok()?;
@@ -468,15 +472,23 @@ fn what_monitors_read_is_still_there(release: Release) {
         let (text, http) = with_http(&fs::read_to_string(&config)?)?;
         fs::write(config, text)?;
         cluster.start_all()?;
-        let (before, named) = answers(cluster, &http, "before")?;
+        let before = answers(cluster, "before")?;
+        let (pages, named) = answers_of_http(&http)?;
         ensure!(named.contains("blkrepl_refusals_total{node=,reason=}"), "no refusal is counted: {named:#?}");
         ensure!(named.len() > 40, "the metrics are not read: {named:#?}");
         cluster.stop()?;
         NODES.iter().for_each(|node| cluster.install(node, None));
         cluster.start_all()?;
-        let (now, named_now) = answers(cluster, &http, "now")?;
-        let mut lost: Vec<String> = named.difference(&named_now).cloned().collect();
+        let now = answers(cluster, "now")?;
+        // The move may have begun a new session of the mirror, which has not counted its unsent bytes yet.
+        let pages_now = wait_for("all released metrics", SYNC_LIMIT, || {
+            let (pages, named_now) = answers_of_http(&http)?;
+            ensure!(named.is_subset(&named_now), "lost: {:#?}", &named - &named_now);
+            Ok(pages)
+        })?;
+        let mut lost = Vec::new();
         lost_fields("", &before, &now, &mut lost);
+        lost_fields("", &pages, &pages_now, &mut lost);
         ensure!(lost.is_empty(), "lost: {lost:#?}");
         Ok(())
     });

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! `BLKREPL_SEED` is the first seed, and `BLKREPL_ROUNDS` multiplies their number. The steps of a failed seed are
-//! printed.
+//! printed. A further call to a site changes all steps, so check then that the fixed seeds still find their faults.
 
 mod link;
 mod node;
@@ -65,16 +65,11 @@ fn a_seed_always_takes_the_same_steps() {
 
 #[test]
 fn a_volume_that_leaves_right_after_a_change_and_returns_keeps_the_common_point() {
-    assert_eq!(run::run(3_313_047_652).violation, None);
+    assert_eq!(run::run(706).violation, None);
 }
 
-/// Only one of several hundred seeds comes to this.
+/// Only one of a thousand seeds or so comes to this.
 #[test]
 fn p27_a_position_is_void_if_the_source_lacks_the_point_of_its_pass() {
-    assert_eq!(run::run(738).violation, None);
-}
-
-#[test]
-fn the_recovery_point_heals_a_source_that_has_lost_the_writes_of_a_pass() {
-    assert_eq!(run::run(4_067_123_248).violation, None);
+    assert_eq!(run::run(2056).violation, None);
 }

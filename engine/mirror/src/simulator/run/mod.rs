@@ -1,5 +1,7 @@
 //! One run: clients, an operator and faults at random, and then a calm in which the standby has to catch up.
 
+mod scenes;
+
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -65,8 +67,8 @@ fn give_up(world: &mut World, site: usize) {
     }
 }
 
-/// Runs a seed, and returns the world as it was at the end, or at the first violation.
-pub(super) fn run(seed: u64) -> World {
+/// Two sites that have not met yet.
+fn start(seed: u64) -> Run {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let (volumes, failing, damages) =
         (1 + rng.next_u32() as usize % 2, rng.next_u64() % 6, rng.next_u32() % 2 == 0);
@@ -85,14 +87,19 @@ pub(super) fn run(seed: u64) -> World {
     ];
     let world = Rc::new(RefCell::new(World::new(rng, sites)));
     world.borrow_mut().failing = failing;
-    let mut run = Run {
+    Run {
         world,
         tasks: Vec::new(),
         wire: Rc::default(),
         step: 0,
         damages,
         rearranges: seed.is_multiple_of(2),
-    };
+    }
+}
+
+/// Runs a seed, and returns the world as it was at the end, or at the first violation.
+pub(super) fn run(seed: u64) -> World {
+    let mut run = start(seed);
     while run.step < STORMY_STEPS && run.is_clean() {
         run.disturb();
         run.advance();
