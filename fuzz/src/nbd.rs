@@ -267,7 +267,8 @@ fn check_accepted(request: &FrontRequest, export: &ExportInfo) {
     assert!(
         !export.read_only || !matches!(request.op, FrontOp::Write | FrontOp::Trim | FrontOp::WriteZeroes)
     );
-    assert!(!request.op.carries_data() || request.len <= u64::from(export.max_payload));
+    let carries_data = matches!(request.op, FrontOp::Read | FrontOp::Write);
+    assert!(!carries_data || request.len <= u64::from(export.max_payload));
     assert_eq!(request.payload, if request.op == FrontOp::Write { request.len } else { 0 });
 }
 
