@@ -152,8 +152,7 @@ impl Cluster {
                 data.iter().cycle().skip(first).take(data.len().min(2)).copied().collect();
             self.create_volume(name, size, &replicas)?;
             // Shared, because the client that checks these volumes connects through whichever node is primary then.
-            let share = ["volume", "set", name, "--sharing", "shared"];
-            wait_for("the cluster to accept a setting", START_LIMIT, || self.cli(replicas[0], &share)?.ok())?;
+            self.must(&format!("volume set {name} --sharing shared"))?;
         }
         self.wait_volumes_in_sync("n1", &neighbours::names().collect::<Vec<_>>(), START_LIMIT)?;
         neighbours::fill(|volume| connect_any(&self.targets_of(volume)?, START_LIMIT))

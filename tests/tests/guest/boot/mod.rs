@@ -296,7 +296,7 @@ fn the_units_are_confined_and_what_needs_root_still_works() {
         vm.boot()?;
         vm.wait_started(LIMIT)?;
         vm.until("systemctl is-active -q blkrepl-map@vol0.service")?;
-        let said = vm.run(include_str!("sandbox.sh"), 2 * LIMIT)?.ok()?.stdout;
+        let said = vm.run(&format!("{ASK_N1}\n{}", include_str!("sandbox.sh")), 2 * LIMIT)?.ok()?.stdout;
         said.lines().filter(|line| line.contains("exposure")).for_each(|line| measured(NAME, line));
         Ok(())
     });

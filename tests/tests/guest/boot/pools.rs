@@ -6,7 +6,7 @@ use blkrepl_tests::report::skipped;
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{DiskKind, Init, Kind, Vm, VmOptions, unavailable};
 
-use super::{DISK, LIMIT, install};
+use super::{ASK_N1, DISK, LIMIT, install};
 
 const NAME: &str = "vm_pools";
 const GROUP: u64 = 128 << 20;
@@ -24,7 +24,7 @@ fn run() -> Result<()> {
         vm.set_init(Init::Systemd)?;
         vm.boot()?;
         vm.wait_started(LIMIT)?;
-        let given = format!("boot={boot} disks=({} {})", vm.device(1), vm.device(2));
+        let given = format!("{ASK_N1}\nboot={boot} disks=({} {})", vm.device(1), vm.device(2));
         vm.run_script(&given, include_str!("pools.sh"), 6 * LIMIT)?;
     }
     Ok(())

@@ -1,5 +1,4 @@
 # What docs/how-to/disks.md says. n1 has the volume group vg1, n2 has vg2, and both are full of old bytes.
-export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
 journalctl --follow --lines=all --output=cat --identifier=blkrepl >/root/nodes.log 2>&1 &
 
 # Three nodes and LVM share one slow processor, so waiting leaves it to them.

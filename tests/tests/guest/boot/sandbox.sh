@@ -1,7 +1,6 @@
 # What docs/reference/sandbox.md and docs/how-to/security.md say, on a machine whose node runs as blkrepl.service.
 set -eEx
 trap 'echo "line $LINENO fails: $BASH_COMMAND" >&2' ERR
-export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
 soon() { for _ in $(seq 300); do "$@" && return; sleep 0.2; done; return 1; }
 refused() { said=$("${@:2}" 2>&1) && return 1; grep -- "$1" <<<"$said"; }
 confined() { grep -q '^Seccomp:.2' "$1" && grep -q '^NoNewPrivs:.1' "$1"; }
