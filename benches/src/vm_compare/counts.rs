@@ -48,13 +48,18 @@ const SYSTEMS: [System; 8] = [
 ];
 
 /// The loads, each with the options of fio; the one without any is pgbench.
-const LOADS: [(&str, Option<&str>); 7] = [
+const LOADS: [(&str, Option<&str>); 8] = [
     ("lone read", Some("--rw=randread --bs=4k --ioengine=psync")),
     ("lone write", Some("--rw=randwrite --bs=4k --ioengine=psync")),
     ("write and flush", Some("--rw=randwrite --bs=4k --ioengine=psync --fdatasync=1")),
     ("read, 32 in flight", Some("--rw=randread --bs=4k --ioengine=libaio --iodepth=32")),
     ("write, 32 in flight", Some("--rw=randwrite --bs=4k --ioengine=libaio --iodepth=32")),
     ("write of 1 MiB", Some("--rw=write --bs=1M --ioengine=psync")),
+    // Longer, so that the requests in flight at the start are a small part of all.
+    (
+        "1 MiB, 32 in flight",
+        Some("--rw=write --bs=1M --ioengine=libaio --iodepth=32 --ramp_time=1 --runtime=3"),
+    ),
     ("pgbench transaction", None),
 ];
 
@@ -100,9 +105,7 @@ pub(super) fn measure(guest: &Guest) -> Result<String> {
     step(NAME, guest.steps("echo Linux $(uname -r), $(blkrepl --version)")?.trim());
     let mut counts = Counts { systems: Vec::new(), loads: LOADS.map(|(name, _)| (name, Vec::new())).into() };
     for system in SYSTEMS.iter().filter(|system| guest.options.wants_system(system.name)) {
-        // Written once, so that no request has to allocate a page of a RAM disk.
-        let fill = format!("dd if=/dev/zero of={} bs=1M count=$SIZE_MIB oflag=direct", system.device);
-        guest.steps(&format!("{}\n{fill}", system.up))?;
+        guest.steps(&format!("{}\nfill {}", system.up, system.device))?;
         let at_rest = busy(&guest.steps("count_rest")?)?;
         step(NAME, &format!("{}: {:.1} million instructions a second at rest", system.name, at_rest * 1e3));
         for ((name, fio), (_, row)) in LOADS.iter().zip(&mut counts.loads) {
