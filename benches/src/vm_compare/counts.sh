@@ -44,7 +44,7 @@ exec awk '/^now at/ { now = $3 } /_sleeptime/ { idle += $(NF - 1) } END { printf
     /proc/timer_list
 END
 
-# fill DEVICE: writes random data once, so that no request allocates a page of a RAM disk, and no read finds only zeroes.
+# fill DEVICE: writes random data once, so that no request allocates a page of a RAM disk, or reads only zeroes.
 fill() { fio --name=fill --filename="$1" --size="${SIZE_MIB}M" --direct=1 --rw=write --bs=1M; }
 
 # The clock before and after some seconds without a load.
