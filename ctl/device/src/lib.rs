@@ -12,6 +12,7 @@
 //! nbd/                 the default driver: the kernel's NBD client
 //! ublk/                the other driver; entry has what the kernel does not keep of such a device
 //! device               the mapped devices, as sysfs shows them
+//! stray                the files that stand where a device belongs
 //! linux                the release of the kernel, its modules, and udev
 //! record               the files in /run in which a keeper reports its state
 //! trouble              the devices that need an operator
@@ -39,6 +40,7 @@ mod nbd;
 pub mod record;
 pub mod shutdown;
 mod stall;
+mod stray;
 mod thaw;
 pub mod trouble;
 mod ublk;

@@ -15,7 +15,7 @@ use blkrepl_nbd::{NbdError, OptionErrorKind, ServerAddress};
 use blkrepl_reactor::ublk::Control;
 
 use crate::access::{NbdAccess, Wishes};
-use crate::activation::last_use;
+use crate::activation::{LINK_DIR, last_use};
 use crate::args::MapArgs;
 use crate::device::{self, DeviceId, DeviceIdentity, Mapped};
 use crate::front_end::{DeviceParameters, FrontEnd};
@@ -25,6 +25,7 @@ use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::device::KernelDevice;
 use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR, Recorder};
+use crate::stray;
 use crate::ublk::{self, UblkDevice};
 
 /// Default block size of a new device in bytes. It equals the block size of volumes.
@@ -185,6 +186,7 @@ impl Driver {
         found: &PrimaryConnection,
     ) -> Result<Box<dyn FrontEnd>> {
         let index = args.device.map(|id| id.index);
+        stray::set_aside(&Path::new(LINK_DIR).join(&args.volume))?;
         match self {
             Self::Nbd(mut kernel) => {
                 let index = kernel.connect(index, &parameters, &found.connection)?;

@@ -29,6 +29,7 @@ use super::netlink::{Attributes, NetlinkFamily, number};
 use crate::device::{self, DeviceId, DeviceIdentity};
 use crate::front_end::DeviceParameters;
 use crate::linux::{load_module, wait_for_udev};
+use crate::stray;
 
 /// The block layer's timeout for an unanswered request. Its timer may fire a second later, so a shorter timeout does
 /// not shorten a move (docs/internals/decisions/map.md).
@@ -104,7 +105,7 @@ impl KernelNbd {
     /// Creates the device `/dev/nbdINDEX`, or any free device, on the connection `socket`. Returns the device's index.
     ///
     /// # Errors
-    /// The kernel refuses the request, or is older than Linux 5.14.
+    /// The kernel refuses the request or is older than Linux 5.14, or a file stands in the place of the device.
     pub(crate) fn connect(
         &mut self,
         index: Option<u32>,
@@ -128,6 +129,7 @@ impl KernelNbd {
             let _given_back = self.disconnect(index);
             bail!("this kernel's NBD devices have no backend identifier; Linux 5.14 or later is needed");
         }
+        stray::check_node(DeviceId::nbd(index)).inspect_err(|_| drop(self.disconnect(index)))?;
         tune(index);
         wait_for_udev();
         Ok(index)

@@ -22,6 +22,7 @@ use crate::device::{DeviceId, DeviceIdentity};
 use crate::entry::{Entry, mark_of};
 use crate::front_end::{self, DeviceParameters, FrontEnd, RequestCounters, shut_down};
 use crate::record::{self, RUN_DIR, Route};
+use crate::stray;
 
 /// How long the kernel may take to clean up after a holder, and how often it is asked.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,6 +85,7 @@ impl UblkDevice {
         let [is_read_only, has_write_cache, trims] =
             [NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_TRIM].map(|flag| flags & flag != 0);
         let start = || {
+            stray::set_aside(&DeviceId::ublk(info.index).node())?;
             Entry::of(info.index).create(&identity.to_string(), info.mark)?;
             let mut device = Self::take_over(control, info.index, identity.clone(), only_relays)?;
             let (holder, (file, listener)) = (device.start_thread()?, device.open_queue()?);

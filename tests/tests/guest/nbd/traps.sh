@@ -111,6 +111,26 @@ leaves_nothing() {
     [ "$(<"/sys/block/$name/queue/max_sectors_kb")" = 128 ] || die "longer requests are left"
 }
 
+# A program has written to the name of a device that was not there, and to that of its link.
+stray_files() {
+    local path=/dev/${VIA/ublk/ublkb}40
+    mkdir -p /dev/blkrepl
+    echo early | tee $path >/dev/blkrepl/$volume
+    if [ $VIA = nbd ]; then
+        ! timeout 10 blkrepl map $volume $path --node "$(node 1)" --node "$(node 2)" 2>/tmp/said || die "it is mapped"
+        grep -q "$path is a plain file" /tmp/said || die "map says: $(</tmp/said)"
+        within 10 is_free nbd40
+        mv $path $path~1
+        eval "$(grep -o 'mknod[^`]*' /tmp/said)"
+    fi
+    map $path
+    [ "$(blockdev --getsize64 $path)" = $((64 << 20)) ] || die "$path is not the device"
+    [ ! -f /dev/blkrepl/$volume ] || die "a file is in the way of the link"
+    [ "$(cat $path~1 /dev/blkrepl/$volume~1 | xargs)" = 'early early' ] || die "a file is lost"
+    rm -r $path~1 /dev/blkrepl
+    unmap >/dev/null
+}
+
 # A keeper in a container has a /run of its own, and the same devices.
 second_keeper_elsewhere() {
     map
@@ -289,7 +309,7 @@ without_module() {
 
 run_cases() {
     local case
-    for case in unknown twice mounted_device journal_of_another dead_file_system leaves_nothing \
+    for case in unknown twice mounted_device journal_of_another dead_file_system leaves_nothing stray_files \
         second_keeper_elsewhere idle 'without_nodes fresh' 'without_nodes open' mounted_without_nodes \
         gives_up other_lineage without_module; do
         local begun=$SECONDS
