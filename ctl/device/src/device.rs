@@ -109,7 +109,8 @@ impl Mapped {
 
     /// Describes what uses the device; `None` if no user is visible.
     pub(crate) fn user(&self) -> Option<String> {
-        users::user_of(&self.id.sysfs())
+        let (sysfs, entry) = (self.id.sysfs(), Entry::of(self.id.index));
+        users::user_of(&sysfs).or_else(|| (sysfs == entry.dir).then(|| entry.built_on())?)
     }
 
     /// The device, its partitions, and what is built on them.

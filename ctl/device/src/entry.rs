@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use blkrepl_host::ublk::{self, DIR};
+use blkrepl_host::users;
 use blkrepl_reactor::ublk::Control;
 use blkrepl_storage::durable;
 
@@ -67,10 +68,37 @@ impl Entry {
 
     /// Copies from sysfs what is needed after the removal.
     pub(crate) fn keep_remains(&self) {
+        let disk = PathBuf::from(format!("/sys/block/ublkb{}", self.index));
+        let keep = |from: PathBuf, to: &str| {
+            let _is_gone_already = fs::read(from).map(|content| {
+                self.dir.join(to).parent().map(fs::create_dir);
+                self.write(to, content)
+            });
+        };
+        let name = |dir: &Path| dir.file_name().unwrap_or_default().display().to_string();
         for file in ["dev", "size", "queue/logical_block_size"] {
-            let _is_gone_already =
-                fs::read(format!("/sys/block/ublkb{}/{file}", self.index)).map(|it| self.write(file, it));
+            keep(disk.join(file), file);
         }
+        // Not their numbers: the kernel gives that of an unused partition to the next device.
+        for partition in users::partitions(&disk) {
+            keep(partition.join("partition"), &format!("{}/partition", name(&partition)));
+        }
+        for holder in users::holders(&disk) {
+            keep(holder.join("diskseq"), &format!("built_on/{}", name(&holder)));
+        }
+    }
+
+    /// Describes a device that was built on this one at its removal, and is still there. A later device may have that
+    /// name, but never its `diskseq`.
+    pub(crate) fn built_on(&self) -> Option<String> {
+        fs::read_dir(self.dir.join("built_on")).ok()?.flatten().find_map(|kept| {
+            let (name, sysfs) = (kept.file_name(), Path::new("/sys/block").join(kept.file_name()));
+            (fs::read(sysfs.join("diskseq")).ok()? == fs::read(kept.path()).ok()?).then_some(())?;
+            // LVM can no longer read its volume group from a removed device.
+            let hint = fs::read_to_string(sysfs.join("dm/name"))
+                .map(|table| format!("; `dmsetup remove {}` ends that", table.trim_end()));
+            Some(format!("{} is built on it{}", name.display(), hint.unwrap_or_default()))
+        })
     }
 
     /// Where the holder of the queue takes orders.

@@ -61,6 +61,8 @@ pub fn claim(node: &Path) -> Claim {
 pub struct Tree {
     names: BTreeSet<String>,
     numbers: BTreeSet<String>,
+    /// The names that have no number, such as those of removed partitions.
+    unnumbered: BTreeSet<String>,
 }
 
 impl Tree {
@@ -77,8 +79,11 @@ impl Tree {
             if !tree.names.insert(name.to_owned()) {
                 continue;
             }
-            tree.numbers.extend(fs::read_to_string(place.join("dev")).ok().map(|n| n.trim().to_owned()));
-            places.extend(entries(&place).filter(|path| path.join("partition").exists()));
+            match fs::read_to_string(place.join("dev")) {
+                Ok(number) => tree.numbers.insert(number.trim().to_owned()),
+                Err(_) => tree.unnumbered.insert(name.to_owned()),
+            };
+            places.extend(partitions(&place));
             if with_holders {
                 places.extend(entries(&place.join("holders")));
             }
@@ -87,10 +92,11 @@ impl Tree {
     }
 
     /// Whether a mount is on one of these devices. A btrfs mount has a device number of its own, so it is matched by
-    /// its source.
+    /// its source. So is the mount of a device whose number is not known.
     pub fn shows(&self, mount: &Mount) -> bool {
-        let named = mount.source.strip_prefix("/dev/").is_some_and(|name| self.names.contains(name));
-        self.numbers.contains(&mount.number) || (named && mount.number.starts_with("0:"))
+        let names = if mount.number.starts_with("0:") { &self.names } else { &self.unnumbered };
+        let is_named = mount.source.strip_prefix("/dev/").is_some_and(|name| names.contains(name));
+        self.numbers.contains(&mount.number) || is_named
     }
 
     /// Whether a descriptor in procfs refers to one of the devices. This calls `stat` on the open file.
@@ -120,6 +126,16 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()))
 }
 
+/// The sysfs directories of a disk's partitions.
+pub fn partitions(disk: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    entries(disk).filter(|path| path.join("partition").exists())
+}
+
+/// The sysfs directories of the devices (device mapper, md) that are stacked directly on a disk or its partitions.
+pub fn holders(disk: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    partitions(disk).chain([disk.to_owned()]).flat_map(|place| entries(&place.join("holders")))
+}
+
 /// Describes what uses a disk or partition, given by its sysfs directory; `None` if no user is visible. Opens nothing,
 /// and looks at no file that may be on another machine.
 pub fn user_of(disk: &Path) -> Option<String> {
@@ -142,8 +158,7 @@ pub fn user_of(disk: &Path) -> Option<String> {
 /// Describes a device (device mapper, md) or a mounted btrfs that is stacked on the disk. btrfs is looked up in sysfs,
 /// because its mounts do not show the disk's device number.
 fn built_on(disk: &Path, tree: &Tree) -> Option<String> {
-    let places = entries(disk).filter(|path| path.join("partition").exists()).chain([disk.to_owned()]);
-    if let Some(holder) = places.flat_map(|place| entries(&place.join("holders"))).next() {
+    if let Some(holder) = holders(disk).next() {
         return Some(format!("{} is built on it", holder.file_name()?.to_string_lossy()));
     }
     let mut devices = entries(Path::new("/sys/fs/btrfs")).map(|system| system.join("devices"));
@@ -210,6 +225,16 @@ mod tests {
             let mount = mount(number, source);
             assert_eq!((alone.shows(&mount), all.shows(&mount)), (in_alone, in_all), "{number} {source}");
         }
+    }
+
+    #[test]
+    fn a_mount_of_a_removed_partition_is_known_by_its_source_and_not_by_its_old_number() {
+        let dir = sysfs();
+        fs::remove_file(dir.path().join("nbd0/nbd0p1/dev")).unwrap();
+        let tree = Tree::at(&dir.path().join("nbd0"), false);
+        assert!(tree.shows(&mount("43:1", "/dev/nbd0p1")));
+        assert!(!tree.shows(&mount("43:1", "/dev/nvme0n1p1")));
+        assert!(!tree.shows(&mount("8:0", "/dev/nbd0")), "the disk still has its number");
     }
 
     #[test]

@@ -150,6 +150,26 @@ names_and_partitions() {
     unmap >&2
 }
 
+# The kernel shows nothing of a removed device, but its users still have to be named. The table is that of
+# `names_and_partitions`.
+removed_while_stacked() {
+    map
+    within 10 test -b "${device}p1"
+    mkfs.ext4 -qF "${device}p1"
+    mount "${device}p1" /mnt
+    unmap --force >&2
+    refused 'mounted at /mnt' blkrepl map $volume --config $home/n1/node.toml
+    quick 20 umount /mnt
+    map
+    within 10 test -b "${device}p1"
+    modprobe dm-mod
+    dmsetup create --noudevsync stacked --table "0 8 linear ${device}p1 0"
+    unmap --force >&2
+    refused '`dmsetup remove stacked` ends that' blkrepl map $volume --config $home/n1/node.toml
+    refused 'dm-0 is built on it' blkrepl unmap $volume
+    dmsetup remove --noudevsync stacked
+}
+
 read_only_sysfs() {
     mount -o remount,bind,ro /sys
     map
@@ -296,7 +316,8 @@ guests() {
 
 cluster 64M
 for case in routes all_tags_taken no_memory_for_the_queue removal_beside_a_hung_node removals_at_once kills_at_birth \
-    names_and_partitions read_only_sysfs last_of_its_namespace idle_timeout run_is_lost_or_full grows guests; do
+    names_and_partitions removed_while_stacked read_only_sysfs last_of_its_namespace idle_timeout run_is_lost_or_full \
+    grows guests; do
     begun=$SECONDS
     settled
     $case
