@@ -218,6 +218,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
                 },
                 (None, Err(refusals)) => self.outlived(&refusals).unwrap_or_else(|| explain(&refusals)),
             };
+            let reason = self.doubt_of_cluster().filter(|_| outdated).unwrap_or_default() + &reason;
             if gone.is_some() || self.give_up_after.is_some_and(|timeout| since.elapsed() >= timeout) {
                 // On failure, either the device is gone, which the loop notices next, or the next round retries.
                 match self.refuse(dead) {
@@ -255,6 +256,16 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
             "{target}: {message}. The unwritten data of this machine would destroy what was written there. \
              Run `blkrepl unmap {} --force`, then unmount, and map the volume again",
             self.front.identity().volume
+        ))
+    }
+
+    /// Advice that precedes the one to give the device up, if this keeper has taken the device over and may have been
+    /// pointed at another cluster with a volume of the same name.
+    fn doubt_of_cluster(&self) -> Option<String> {
+        let last = self.called.as_ref().filter(|last| self.at.is_none() && !self.locator.knows(last))?;
+        Some(format!(
+            "the device shows the volume of {last}, and this `map` asks other nodes. If they are of another cluster, \
+             end `map` and start it with its earlier options; that loses nothing. Otherwise, "
         ))
     }
 

@@ -154,6 +154,11 @@ impl Locator {
         &self.access
     }
 
+    /// True if `target` was given, or a node has named it.
+    pub(crate) fn knows(&self, target: &ServerAddress) -> bool {
+        self.targets.contains(target)
+    }
+
     /// Sets the tenure that later connections name. A primary refuses them if another client host has written since
     /// that tenure. `None` keeps the previous value.
     pub(crate) fn belong_to(&mut self, tenure: Option<u64>) {

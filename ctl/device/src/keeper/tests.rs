@@ -284,6 +284,8 @@ impl FrontEnd for FakeDevice {
 struct KeeperSetup {
     /// An earlier keeper made the device, and has ended.
     taken_over: bool,
+    /// The primary of that earlier keeper, if it is not the cluster's.
+    earlier_primary: Option<&'static str>,
     give_up_after: Option<Duration>,
     /// The tenure embedded in the device's identity.
     tenure: Option<u64>,
@@ -315,7 +317,8 @@ fn with_keeper_of(
     thread::scope(|scope| {
         let keeping = scope.spawn(move || {
             let keeper = if given.taken_over {
-                recorder.connected(&found.target, found.called.as_ref());
+                let called = given.earlier_primary.and_then(target_of).or_else(|| found.called.clone());
+                recorder.connected(&found.target, called.as_ref());
                 drop(found);
                 Keeper::of_old(&mut front, locator, &mut recorder)
             } else {
@@ -650,6 +653,24 @@ fn a_keeper_that_takes_a_device_over_knows_its_tenure_from_the_kernel() {
         state.lock().unwrap().die();
         told_of_its_tenure(dir);
     });
+}
+
+#[test]
+fn a_keeper_that_may_ask_another_cluster_says_so_before_it_advises_force() {
+    for (lineage, tenure) in [(LINEAGE + 1, 4), (LINEAGE, 1)] {
+        let cluster = Cluster::new(1);
+        cluster.nodes[0].with(|says| (says.lineage, says.tenure) = (lineage, Some(tenure)));
+        for earlier_primary in [Some("127.0.0.1:1"), None] {
+            let given =
+                KeeperSetup { taken_over: true, earlier_primary, tenure: Some(4), ..Default::default() };
+            with_keeper_of(&cluster, given, |_, dir| {
+                let why = || record::read(dir, "vol0").and_then(|r| r.waiting).unwrap_or_default();
+                eventually("it says why", || why().contains("--force"));
+                let doubts = why().starts_with("the device shows the volume of 127.0.0.1:1,");
+                assert_eq!((doubts, why().contains("another cluster")), (earlier_primary.is_some(), doubts));
+            });
+        }
+    }
 }
 
 /// The keeper may die at any moment, and the next keeper must name the tenure in which the device wrote.
