@@ -35,6 +35,8 @@ impl Release {
     pub const SECOND: Self = Self { commit: "182c743", level: 4, setup: Setup::Joined };
     /// The one with snapshots, backups, mirrors, pools and checksums.
     pub const THIRD: Self = Self { commit: "b9e88f4", level: 11, setup: Setup::Joined };
+    /// The one with backup plans, grants, roles and the Kubernetes driver.
+    pub const FOURTH: Self = Self { commit: "9b807b07", level: 12, setup: Setup::Joined };
 
     /// Its file.
     ///

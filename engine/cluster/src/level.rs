@@ -75,8 +75,10 @@ impl Level {
     pub const SHORTER_LEASES: Self = Self::LEFTOVERS;
     /// Volumes have grants, nodes have zones, and replicas move between nodes.
     pub const FLEET: Self = Self::LEFTOVERS;
+    /// The cluster records which client has issued a certificate.
+    pub const ISSUERS: Self = Self(13);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::LEFTOVERS;
+    pub const NEWEST: Self = Self::ISSUERS;
 }
 
 impl From<Level> for u32 {
