@@ -155,3 +155,19 @@ fn pinned_snapshots_outlive_their_volume_and_the_stream_tells_each_step() {
         Ok(())
     });
 }
+
+#[test]
+fn yesterdays_file_deletes_no_volume_of_a_provisioner() {
+    with_fleet("drivers_apply", |fleet| {
+        set_up(fleet, &["n1"])?;
+        let file = fleet.home("cluster.toml");
+        std::fs::write(&file, "[volume.other]\nsize = '1MiB'\n")?;
+        // The second run would find a volume without an owner, if the first had removed the provisioner.
+        for _ in 0..2 {
+            let report = fleet.json("n1", &format!("apply {} --delete --yes", file.display()))?;
+            must(fleet, "volume show db")?;
+            ensure!(report["spared"] == json!({"db": "csi"}), "{report}");
+        }
+        Ok(())
+    });
+}

@@ -2,8 +2,8 @@
 //!
 //! The command keeps no record of its progress. `plan` compares the file with what the cluster has now, so a run that
 //! was cut short continues when it is repeated. `model` tries changes without the cluster, `report` shows the
-//! difference, and `step` makes the changes. The other modules each add the steps for one kind of
-//! table to a `draft`.
+//! difference, and `step` makes the changes. `owners` spares what a driver manages. The other modules each add the
+//! steps for one kind of table to a `draft`.
 
 mod backups;
 mod clients;
@@ -11,6 +11,7 @@ mod draft;
 mod mirrors;
 mod model;
 mod notify;
+mod owners;
 mod plan;
 mod pools;
 mod report;
@@ -55,7 +56,7 @@ pub(crate) struct ApplyArgs {
     #[arg(value_parser = path())]
     file: PathBuf,
     /// Delete the pools, volumes, replicas, services, schedules, backup plans, mirrors, clients, notification settings
-    /// and accepted risks that the file does not name.
+    /// and accepted risks that the file does not name. The volumes of a provisioner, of Kubernetes and of Proxmox stay.
     #[arg(long)]
     delete: bool,
     /// Write the certificate and key of each new client to DIR/CLIENT.

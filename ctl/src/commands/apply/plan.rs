@@ -5,7 +5,7 @@ use blkrepl_api::Refusal;
 use super::draft::{Draft, Options, Plan};
 use super::model::Model;
 use super::report::Report;
-use super::{backups, clients, mirrors, notify, pools, risks, schedules, services, volumes, zones};
+use super::{backups, clients, mirrors, notify, owners, pools, risks, schedules, services, volumes, zones};
 use crate::commands::cluster_file::Setup;
 use crate::commands::cluster_file::places::Places;
 use crate::commands::cluster_file::present::Present;
@@ -27,9 +27,13 @@ impl Plan {
         let (model, target) = (Model::of(present)?, Setup::default());
         let mut draft = Draft { wanted, present, options, places, model, target, plan };
         let now = &present.setup;
-        draft.target.volumes = draft.merged("volume", &now.volumes, &wanted.volumes);
+        draft.target.volumes.clone_from(&wanted.volumes);
+        draft.target.clients.clone_from(&wanted.clients);
+        owners::spare(&mut draft);
+        let named = draft.target.clone();
+        draft.target.volumes = draft.merged("volume", &now.volumes, &named.volumes);
         draft.target.services = draft.merged("service", &now.services, &wanted.services);
-        draft.target.clients = draft.merged("client", &now.clients, &wanted.clients);
+        draft.target.clients = draft.merged("client", &now.clients, &named.clients);
         // The quick steps come before those that copy data. A volume is deleted only after its service has let it go.
         zones::plan(&mut draft);
         pools::add(&mut draft);

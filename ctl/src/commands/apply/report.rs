@@ -18,6 +18,8 @@ pub(super) struct Report {
     pub(super) interrupted: BTreeSet<String>,
     /// What only `--delete` would delete.
     pub(super) kept: Vec<String>,
+    /// The volumes that the file lacks and `--delete` leaves alone, each with its owner.
+    pub(super) spared: BTreeMap<String, String>,
     pub(super) notes: Vec<String>,
     /// This run has changed the cluster.
     pub(super) applied: bool,
@@ -132,10 +134,13 @@ impl Report {
         if self.changes.is_empty() {
             text += "Nothing to change.\n";
         }
-        if !self.kept.is_empty() {
-            let kept =
-                if self.kept.len() > FEW_VOLUMES_MAX { listed(&self.kept) } else { self.kept.join(", ") };
-            text += &format!("\nNot in the file, and kept without --delete: {kept}\n");
+        let spared =
+            Vec::from_iter(self.spared.iter().map(|(name, owner)| format!("volume {name} ({owner})")));
+        for (what, all) in [("kept without --delete", &self.kept), ("left to its owner", &spared)] {
+            if !all.is_empty() {
+                let all = if all.len() > FEW_VOLUMES_MAX { listed(all) } else { all.join(", ") };
+                text += &format!("\nNot in the file, and {what}: {all}\n");
+            }
         }
         text.extend(self.notes.iter().map(|note| format!("\nNote: {note}\n")));
         text

@@ -3,6 +3,7 @@
 use blkrepl_api::services::ServiceAction;
 use blkrepl_api::{Refusal, Request, fixture};
 use blkrepl_cluster::Level;
+use blkrepl_cluster::grants::Grants;
 use serde_json::json;
 
 use super::draft::{Options, Plan};
@@ -339,4 +340,33 @@ fn zones_and_owners_are_exported_and_stay_unless_the_file_names_others() {
     ] {
         assert!(plan(&present, file, false).is_err_and(|why| why.text.contains(words)), "{file}");
     }
+}
+
+#[test]
+fn yesterdays_file_spares_what_has_another_owner() {
+    let yesterday = "[volume.own]\nsize = '1MiB'\n";
+    let provisioner = "[client.p]\nrole = 'provisioner'\n";
+    let mut present = cluster(&format!(
+        "{yesterday}{provisioner}owns = 'pvc'\n[client.h]\nrole = 'host'\n[client.idle]\nrole = 'host'\n\
+         [volume]\npvc.size = '1MiB'\nold_vm-x.size = '1MiB'\nfast_vm-100-disk-0.size = '1MiB'\n\
+         claim = {{ size = '1MiB', labels = {{ 'blkrepl.io/content' = 'ext4' }} }}"
+    ));
+    present.status.volumes[0].name = "claim".into();
+    present.status.volumes[0].grants = Some(Grants { writers: vec!["h".into()], ..Grants::default() });
+    for file in [yesterday.to_owned(), format!("{yesterday}{provisioner}")] {
+        assert_eq!(steps(&present, &file, true), "client_remove idle, volume_delete old_vm-x");
+    }
+    let report = plan(&present, yesterday, true).unwrap().report;
+    assert_eq!(
+        json!(report.spared),
+        json!({"claim": "the CSI driver", "fast_vm-100-disk-0": "Proxmox", "pvc": "p"})
+    );
+    assert!(report.text().contains("`blkrepl client remove p`"), "{}", report.text());
+    assert_eq!(plan(&present, yesterday, false).unwrap().report.kept, ["volume old_vm-x", "client idle"]);
+}
+
+#[test]
+fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
+    let present = cluster("[volume.claim]\nsize = '2MiB'\nlabels = { 'blkrepl.io/content' = 'ext4' }");
+    assert_eq!(steps(&present, "[volume.claim]\nsize = '1MiB'", true), "");
 }

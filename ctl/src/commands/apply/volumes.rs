@@ -9,7 +9,7 @@ use blkrepl_core::types::REPLICAS_MAX;
 
 use super::draft::Draft;
 use super::step::Step;
-use super::{pools, snapshot_space};
+use super::{owners, pools, snapshot_space};
 use crate::commands::cluster_file::print::exact_size;
 use crate::commands::cluster_file::{Mirror, Volume};
 
@@ -127,6 +127,7 @@ fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
 pub(super) fn change(draft: &mut Draft<'_>) {
     for (name, new) in &draft.wanted.volumes {
         let Some(old) = draft.present.setup.volumes.get(name) else { continue };
+        let new = &owners::wanted_of(draft, name, old, new);
         if new.durability != old.durability {
             let why = format!("a volume's durability cannot change; write \"{}\"", word(old.durability));
             draft.places.wrong(&["volume", name, "durability"], why);

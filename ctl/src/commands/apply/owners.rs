@@ -1,0 +1,79 @@
+//! Spares the volumes that have another owner than the file. A provisioner creates and grows its volumes after the file
+//! was written, so a file that lacks such a volume does not ask for its end.
+
+use std::collections::BTreeSet;
+
+use blkrepl_api::security::ClientRole;
+
+use super::draft::Draft;
+use crate::commands::cluster_file::{Setup, Volume};
+
+/// How the labels begin by which the CSI driver and the plugin for Proxmox know their volumes. The chart's driver and
+/// the plugin use a node's own socket, so they are no clients that could own a volume.
+const DRIVERS: [(&str, &str); 2] = [("blkrepl.io/", "the CSI driver"), ("proxmox/", "Proxmox")];
+
+/// True of a name such as `fast_vm-100-disk-0`, which the plugin for Proxmox gives a guest's disk.
+fn is_guest_disk(name: &str) -> bool {
+    let image_follows = |(at, mark): (usize, &str)| {
+        let after_guest = name[at + mark.len()..].split_once('-');
+        after_guest.is_some_and(|(guest, _)| guest.parse::<u32>().is_ok())
+    };
+    ["_vm-", "_base-"].into_iter().flat_map(|mark| name.match_indices(mark)).any(image_follows)
+}
+
+fn driver_of(label: &str) -> Option<&'static str> {
+    DRIVERS.into_iter().find(|(prefix, _)| label.starts_with(prefix)).map(|(_, driver)| driver)
+}
+
+/// The provisioner or driver that manages a volume of `setup`.
+fn owner_of<'a>(setup: &'a Setup, name: &str) -> Option<&'a str> {
+    if let Some((provisioner, _)) = setup.clients.iter().find(|(_, client)| client.owns.contains(name)) {
+        return Some(provisioner);
+    }
+    let labelled = setup.volumes.get(name)?.labels.keys().find_map(|label| driver_of(label));
+    labelled.or(is_guest_disk(name).then_some("Proxmox"))
+}
+
+/// Keeps the owned volumes that the file lacks, and the clients without which owned volumes would be cut off.
+pub(super) fn spare(draft: &mut Draft<'_>) {
+    let now = &draft.present.setup;
+    for (name, volume) in now.volumes.iter().filter(|(name, _)| !draft.wanted.volumes.contains_key(*name)) {
+        if let Some(owner) = owner_of(now, name) {
+            draft.target.volumes.insert(name.clone(), volume.clone());
+            draft.plan.report.spared.insert(name.clone(), owner.into());
+        }
+    }
+    let owned = draft.present.status.volumes.iter().filter(|view| owner_of(now, &view.name).is_some());
+    let grants = owned.filter_map(|view| view.grants.as_ref());
+    let hosts = BTreeSet::from_iter(grants.flat_map(|grants| grants.writers.iter().chain(&grants.readers)));
+    for (name, client) in now.clients.iter().filter(|(name, _)| !draft.wanted.clients.contains_key(*name)) {
+        // Without their provisioner, the volumes would have no owner, and the next run would delete them.
+        let reason = if client.owns.iter().any(|volume| draft.plan.report.spared.contains_key(volume)) {
+            "it owns volumes that the file does not name"
+        } else if client.role == Some(ClientRole::Host) && hosts.contains(name) {
+            "a driver has granted it a volume"
+        } else {
+            continue;
+        };
+        draft.target.clients.insert(name.clone(), client.clone());
+        if draft.options.deletes {
+            draft.plan.report.notes.push(format!(
+                "client {name} stays and keeps its access, because {reason}; `blkrepl client remove {name}` shuts it out"
+            ));
+        }
+    }
+}
+
+/// What the file asks of an existing volume, without undoing what the volume's owner has done since.
+pub(super) fn wanted_of(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) -> Volume {
+    let mut wanted = new.clone();
+    let Some(owner) = owner_of(&draft.present.setup, name) else { return wanted };
+    for (label, value) in old.labels.iter().filter(|(label, _)| driver_of(label).is_some()) {
+        wanted.labels.entry(label.clone()).or_insert_with(|| value.clone());
+    }
+    if new.size < old.size {
+        wanted.size = old.size;
+        draft.plan.report.notes.push(format!("volume {name} belongs to {owner}, and keeps its larger size"));
+    }
+    wanted
+}
