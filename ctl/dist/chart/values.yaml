@@ -40,6 +40,7 @@ monitoring:
 # Lets the cluster's feature level rise to this one. After that, `helm rollback` to an older release breaks the cluster.
 featureLevel: 0
 
+# The kubelet's --root-dir, or a symbolic link to it.
 kubeletDirectory: /var/lib/kubelet
 # Where the machines keep their kernel's modules. Empty: you load nbd and tls yourself.
 modulesDirectory: /lib/modules

@@ -1,7 +1,8 @@
 //! The agent: gets this machine admitted as a host, serves its kubelet, and tells a shut-down from an upgrade.
 
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,8 @@ use crate::staging::Stager;
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(200);
 /// systemd answers slowly while it stops many units, but the writing out also needs a part of the pod's 60 s.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);
+/// A kubelet looks for new drivers each second.
+const KUBELET_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a host that stays cut off asks for another certificate.
 const ENROL_INTERVAL: Duration = Duration::from_secs(120);
 const NO_NBD: &str = "the kernel module nbd cannot be loaded, so no pod here can use a volume. Install \
@@ -42,9 +45,15 @@ pub(crate) fn run(here: &Here, kubelet_dir: &Path) -> Result<()> {
     stager.stay_in_touch(move || lose.try_send(()).unwrap_or(()));
     // A kubelet sends the socket's path as the HTTP/2 authority, which is valid only with an @ after the last slash.
     let socket = kubelet_dir.join(format!("plugins_registry/{DRIVER}@reg.sock"));
-    let mut services = Some(Services { node: Some(stager.clone()), ..Services::default() });
+    let mut services = Some(Services {
+        node: Some(stager.clone()),
+        kubelet_dir: Some(kubelet_dir.into()),
+        ..Services::default()
+    });
     while !interrupt.is_set() {
-        services.take_if(|_| folder.join(CLIENT_CERT).exists()).map_or(Ok(()), |it| it.listen(&socket))?;
+        if let Some(services) = services.take_if(|_| folder.join(CLIENT_CERT).exists()) {
+            offer(here, services, &socket, kubelet_dir)?;
+        }
         sleep(SIGNAL_INTERVAL);
     }
     let _never_listened = std::fs::remove_file(socket);
@@ -53,6 +62,27 @@ pub(crate) fn run(here: &Here, kubelet_dir: &Path) -> Result<()> {
     {
         stager.shut_down();
     }
+    Ok(())
+}
+
+/// Serves the kubelet's socket, and names the value to set if no kubelet comes.
+fn offer(here: &Here, services: Services, socket: &Path, kubelet_dir: &Path) -> Result<()> {
+    const REASON: &str = "NoKubelet";
+    let text = format!(
+        "no kubelet has found the driver in {}, so no pod here can use a volume. Set the chart's value \
+         kubeletDirectory to the kubelet's --root-dir",
+        kubelet_dir.display()
+    );
+    let is_found = Arc::clone(&services.is_found);
+    services.listen(socket).inspect_err(|why| here.warn(REASON, &format!("{text} ({why:#})")))?;
+    let here = here.clone();
+    spawn(move || {
+        sleep(KUBELET_TIMEOUT);
+        here.insist(
+            REASON,
+            || if is_found.load(Ordering::Relaxed) { Ok(()) } else { Err(anyhow!("{text}")) },
+        );
+    });
     Ok(())
 }
 

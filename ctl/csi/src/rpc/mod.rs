@@ -2,24 +2,28 @@
 
 mod controller;
 mod fields;
+mod kubelet;
 pub mod messages;
 mod node;
 
 use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 use bytes::{Buf, BufMut};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http;
+use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 use tower::service_fn;
 
 use self::fields::{answer, capabilities, number, unknown};
+use self::kubelet::Kubelet;
 use self::messages::{Capability, Empty, PluginInfo, ProbeResponse, Registration, RegistrationStatus};
 use crate::fault::{Fault, Result};
 use crate::names::DRIVER;
@@ -32,6 +36,10 @@ use crate::threads::{Busy, RUNTIME};
 pub(crate) struct Services {
     pub controller: Option<Storage>,
     pub node: Option<Arc<Stager>>,
+    /// Where this process sees the kubelet's directory, if a kubelet is the caller.
+    pub kubelet_dir: Option<PathBuf>,
+    /// A call has come.
+    pub is_found: Arc<AtomicBool>,
     pub busy: Busy,
 }
 
@@ -62,19 +70,25 @@ impl Services {
         path: String,
         request: Request<Vec<u8>>,
     ) -> tonic::Result<Response<Vec<u8>>> {
-        let work =
-            move || self.route(&path, request.get_ref()).inspect_err(|why| tracing::info!("{path}: {why}"));
+        self.is_found.store(true, Ordering::Relaxed);
+        let caller = request.extensions().get::<UdsConnectInfo>().and_then(|info| info.peer_cred?.pid());
+        let work = move || {
+            self.route(&path, caller, request.get_ref()).inspect_err(|why| tracing::info!("{path}: {why}"))
+        };
         let result =
             RUNTIME.spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?;
         result.map(Response::new).map_err(|Fault(code, text)| Status::new(code, text))
     }
 
-    fn route(&self, path: &str, bytes: &[u8]) -> Result<Vec<u8>> {
+    fn route(&self, path: &str, caller: Option<i32>, bytes: &[u8]) -> Result<Vec<u8>> {
         let (service, method) = path.rsplit_once('/').unwrap_or_default();
         match (service, &self.controller, &self.node) {
             ("/csi.v1.Identity", ..) => identity(method, bytes),
             ("/csi.v1.Controller", Some(storage), _) => controller::call(storage, &self.busy, method, bytes),
-            ("/csi.v1.Node", _, Some(stager)) => node::call(stager, &self.busy, method, bytes),
+            ("/csi.v1.Node", _, Some(stager)) => {
+                let kubelet = self.kubelet_dir.as_deref().map(|dir| Kubelet::of(caller, dir)).transpose()?;
+                node::Call { stager, busy: &self.busy, kubelet }.answer(method, bytes)
+            }
             ("/pluginregistration.Registration", _, Some(_)) => registration(method, bytes),
             _ => Err(unknown(path)),
         }

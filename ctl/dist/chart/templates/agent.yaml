@@ -14,7 +14,7 @@ spec:
     spec:
       {{- include "blkrepl.pod" . | nindent 6 }}
       serviceAccountName: blkrepl-agent
-      # To see who uses a device, and whether systemd shuts the machine down.
+      # To see who uses a device, whether a mount has reached the kubelet, and whether systemd shuts the machine down.
       hostPID: true
       terminationGracePeriodSeconds: 60
       nodeSelector: {kubernetes.io/os: linux}

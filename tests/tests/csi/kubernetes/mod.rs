@@ -48,7 +48,7 @@ macro_rules! plays {
 
 plays! {
     the_tutorial_and_daily_use(3): tutorial::runs, usage::mistakes_are_told, usage::one_machine_writes,
-        snapshots::outlive_their_claim;
+        snapshots::outlive_their_claim, usage::a_mount_that_misses_the_kubelet_starts_no_pod;
     a_trial_on_one_machine(1): install, usage::one_copy_is_a_finding, usage::xfs_grows,
         usage::a_raw_view_is_checked_and_grows, usage::a_kernel_without_io_uring, maintenance::shut_down;
     machines_are_lost(4): install, usage::a_guest_migrates, failover::cut_off, failover::pods_that_stay,

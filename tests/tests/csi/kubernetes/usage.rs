@@ -26,7 +26,22 @@ pub(super) fn mistakes_are_told(cluster: &mut Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Also `fsGroup`, a read-only mount, and the primary near its pod.
+/// The pods of m1 lie on a mount that the agent's mounts do not reach.
+pub(super) fn a_mount_that_misses_the_kubelet_starts_no_pod(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.create(CLAIMS, &claim("hidden", &json!({})))?;
+    cluster.on("m1", "mount --make-private /var/lib")?;
+    cluster.create("pods", &pod("hidden", "m1", "hidden", "echo finished"))?;
+    cluster.until("the kubelet's Event", || {
+        let events = cluster.list("events?fieldSelector=involvedObject.name=hidden,reason=FailedMount")?;
+        Ok(events
+            .iter()
+            .any(|it| it["message"].to_string().contains("kubeletDirectory to /var/lib/kubelet.")))
+    })?;
+    ensure!(cluster.get("pods/hidden")?["status"]["phase"] == "Pending");
+    Ok(())
+}
+
+/// Also `fsGroup`, a read-only mount, the primary near its pod, and a kubelet's directory behind a link.
 pub(super) fn one_machine_writes(cluster: &mut Kubernetes) -> Result<()> {
     let mut class = cluster.get("storageclasses/blkrepl")?;
     (class["metadata"], class["parameters"]["via"]) = (json!({"name": "ublk"}), json!("ublk"));
