@@ -75,6 +75,8 @@ impl Level {
     pub const SHORTER_LEASES: Self = Self::LEFTOVERS;
     /// Volumes have grants, nodes have zones, and replicas move between nodes.
     pub const FLEET: Self = Self::LEFTOVERS;
+    /// The standby of a mirror records by which point the source can prove that it has not gone back in time.
+    pub const MIRROR_PROOFS: Self = Self::ISSUERS;
     /// The cluster records which client has issued a certificate.
     pub const ISSUERS: Self = Self(13);
     /// The highest feature level that this release knows.

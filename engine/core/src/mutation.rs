@@ -202,6 +202,12 @@ mutations! {
     P39 = "p39",
     /// P40: a source uses a new point without proof that all volumes were finished at its cut (`cut`).
     P40 = "p40",
+    /// P48: a loose pass resumes at the standby's position, also without proof of the blocks before it (`resume`).
+    P48 = "p48",
+    /// P49: the point of a loose pass is a base, also without proof of the writes that the pass has brought (`plan`).
+    P49 = "p49",
+    /// P50: a standby whose volumes are whole does not replace a lost recovery point (`renew_recovery`).
+    P50 = "p50",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use blkrepl_cluster::mirrors::{CommonPoint, Comparison, ComparisonState, Cursor, Mirror, Role};
+use blkrepl_cluster::mirrors::{CommonPoint, Comparison, ComparisonState, Cursor, Mirror, Role, Step};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::{ChangeSet, PointId};
@@ -64,6 +64,18 @@ fn range_of(run: Run) -> Range<u64> {
 }
 
 impl<S: Site, L: Link> Session<'_, S, L> {
+    /// Stops a comparison of an era that neither site has reached: the site that has asked for it was set back. It
+    /// would never go on, or repair in whichever direction that era has next time.
+    pub(crate) async fn stop_orphaned_comparison(&self, record: &Mirror) -> Result<()> {
+        match &record.comparison {
+            Some(last) if last.is_running() && last.era > record.era => {
+                self.commit(Step::Compared(Comparison { state: ComparisonState::Stopped, ..last.clone() }))
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Takes the steps that are due.
     pub(crate) async fn tend(
         &mut self,

@@ -1,6 +1,6 @@
 //! The blocks of a pass at the standby: writes them in place, and now and then records how far it has come.
 
-use blkrepl_cluster::mirrors::{Cursor, Pass, Position, Start, Step};
+use blkrepl_cluster::mirrors::{Cursor, Pass, Position, Start, Step, Voucher};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::wire::Run;
 
@@ -38,10 +38,10 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
         Self { session, position, pass, sizes, may_pause, open: None, recorded: 0 }
     }
 
-    /// Takes the blocks of the pass in, until all are stable. Returns whether the pass was exact.
-    pub(crate) async fn take(mut self, points: &Points) -> Result<bool> {
+    /// Takes the blocks of the pass in, until all are stable. Returns whether the pass was exact, and its voucher.
+    pub(crate) async fn take(mut self, points: &Points) -> Result<(bool, Option<Voucher>)> {
         let trouble = match self.take_all(points).await {
-            Ok(is_exact) => return Ok(is_exact),
+            Ok(is_exact) => return Ok((is_exact, self.position.voucher)),
             Err(trouble) => trouble,
         };
         if self.recorded > 0 {
@@ -78,6 +78,12 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
                     self.pass.cursor = end;
                 }
                 Message::Hashes { volume, runs, hashes } => self.compare(volume, &runs, &hashes).await?,
+                Message::Voucher { point } => {
+                    self.position.voucher = Some(Voucher { point, until: self.pass.cursor });
+                    self.record().await?;
+                    self.session.site.report(|report| report.trouble = None);
+                    self.session.link.send(Message::Ready).await?;
+                }
                 Message::Progress(progress) => {
                     self.session.note_progress(progress);
                     self.session.note_unsent().await?;

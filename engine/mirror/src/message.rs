@@ -99,6 +99,9 @@ pub struct Holding {
     /// The places of the volumes that are new to it, for which no common point holds [P38].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) joining: Vec<usize>,
+    /// It understands [`Message::Voucher`], and keeps the voucher in its position.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) keeps_voucher: bool,
 }
 
 /// How far a pass has come, in bytes of the volumes.
@@ -136,7 +139,7 @@ pub enum Message {
     /// From the standby: encoded pages of what it has changed in a volume since the common point.
     #[serde(skip)]
     Changes { volume: usize, pages: Vec<u8> },
-    /// From the standby: it has told all its changes, and is ready for blocks.
+    /// From the standby: it has told all its changes, or has recorded a voucher, and is ready for blocks.
     Ready,
     /// From the source: the content of ascending runs.
     #[serde(skip)]
@@ -152,6 +155,8 @@ pub enum Message {
     Differ(Vec<u8>),
     /// From the source, as an errand: the standby is to send those of these blocks that it can read, or else `Rest`.
     Fetch { volume: usize, start: u64, count: u64 },
+    /// From the source, in a loose pass: this point has all writes that the blocks so far hold [P48].
+    Voucher { point: PointId },
     /// From the source, now and then.
     Progress(Progress),
     /// From the source: all blocks are sent. In an exact pass, all were those of its point [P18].
@@ -171,7 +176,7 @@ impl Release {
     /// This release.
     #[must_use]
     pub fn ours() -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").into(), oldest: 1, newest: 2 }
+        Self { version: env!("CARGO_PKG_VERSION").into(), oldest: 1, newest: 3 }
     }
 
     /// This release, in a token with keys. A release that ignores the keys would later mix the volumes up.

@@ -26,8 +26,8 @@ const STANDING_DELAY_MAX: u64 = 30;
 /// How long a source lets a blocked standby be, in seconds. Each attempt sends some blocks in vain.
 const BLOCKED_INTERVAL: u64 = 20;
 
-const EARLIER_ERA: &str =
-    "the source was set back to before a change of roles; let the standby take over, and the source follow";
+const EARLIER_ERA: &str = "the source was set back to before a change of roles; let the standby take over, and the \
+                           source follow. A standby without a recovery point must delete the mirror, and join it again";
 
 const STANDBY: Role = Role::Standby { has_handed: false };
 
@@ -92,6 +92,7 @@ async fn converse(
         number,
         far_time,
         far_point: None,
+        ended: None,
         counted: None,
         looked: 0,
         tried: Default::default(),
@@ -237,7 +238,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             } else if let Some(step) = reaction(&record, &far) {
                 self.commit(step).await?;
                 continue;
-            } else if own.role == STANDBY && far.role == Role::Source && far.era < own.era {
+            } else if own.role == STANDBY && claims(far.role) && far.era < own.era {
                 self.site.report(|report| report.trouble = Some(TroubleKind::Site.with(EARLIER_ERA)));
             }
             self.site.sleep(if is_hurried { HURRIED_INTERVAL } else { ROUND_INTERVAL }).await;

@@ -1,24 +1,41 @@
 //! The blocks of a pass at the source: reads them in ascending order, compares them if need be, and sends them.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
-use blkrepl_cluster::mirrors::Pass;
+use blkrepl_cluster::mirrors::{Cursor, Pass};
 use blkrepl_core::wire::Run;
-use blkrepl_snapshots::ChangeSet;
+use blkrepl_snapshots::{ChangeSet, PointId};
 
 use crate::blocks::{chosen, runs_from, with_content};
 use crate::message::{BLOCK_LEN, Message, Progress, count_of, hashes_of};
 use crate::session::{Session, unexpected};
-use crate::site::{Access, Link, Site, Volume};
+use crate::site::{Access, Cut, Keeps, Link, Site, Volume};
 use crate::trouble::Result;
+
+/// The seconds until a session's first voucher, and the most between two. Each may cost a cut. After an interruption,
+/// the blocks since the last voucher are compared.
+const VOUCHER_INTERVAL_MIN: u64 = 5;
+const VOUCHER_INTERVAL_MAX: u64 = 60;
+
+/// How the blocks of a pass are read and sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Manner {
+    pub(crate) access: Access,
+    /// Of the blocks before this one, only those are sent whose hashes differ at the standby.
+    pub(crate) compares_until: Cursor,
+    pub(crate) may_pause: bool,
+}
 
 pub(crate) struct Sender<'s, 'a, S, L> {
     session: &'s mut Session<'a, S, L>,
     pass: Pass,
-    access: Access,
-    /// Only the blocks whose hashes differ at the standby are sent.
-    compares: bool,
-    may_pause: bool,
+    manner: Manner,
+    /// The voucher that the standby has on record, if it keeps one for this pass.
+    voucher: Option<PointId>,
+    /// When the standby last got a voucher, in seconds since 1970.
+    vouched: u64,
+    voucher_interval: u64,
     progress: Progress,
     /// When the progress was last told, in seconds since 1970.
     told: u64,
@@ -31,11 +48,15 @@ struct Holes {
     known_until: u64,
 }
 
-/// The runs of a set from the block `from` on, in a volume of `size` bytes.
-fn runs_of(set: &ChangeSet, from: u64, size: u64) -> impl Iterator<Item = Run> + use<'_> {
-    let end = size / BLOCK_LEN;
-    let within = set.runs(from).take_while(move |run| run.start < end);
+/// The runs of a set within a range of blocks.
+fn runs_of(set: &ChangeSet, Range { start, end }: Range<u64>) -> impl Iterator<Item = Run> + use<'_> {
+    let within = set.runs(start).take_while(move |run| run.start < end);
     within.map(move |run| Run { count: run.count.min(end - run.start), ..run })
+}
+
+/// How many of the first `blocks` blocks of a volume lie before a cursor.
+fn blocks_before(cursor: Cursor, volume: usize, blocks: u64) -> u64 {
+    cursor.clamp(Cursor { volume, block: 0 }, Cursor { volume, block: blocks }).block
 }
 
 impl Holes {
@@ -58,36 +79,58 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
     pub(crate) fn new(
         session: &'s mut Session<'a, S, L>,
         pass: Pass,
-        access: Access,
-        compares: bool,
-        may_pause: bool,
+        manner: Manner,
+        voucher: Option<PointId>,
     ) -> Self {
-        Self { session, pass, access, compares, may_pause, progress: Progress::default(), told: 0 }
+        Self {
+            vouched: session.site.now(),
+            voucher_interval: VOUCHER_INTERVAL_MIN,
+            session,
+            pass,
+            manner,
+            voucher,
+            progress: Progress::default(),
+            told: 0,
+        }
     }
 
-    /// Sends the `blocks` of each volume that lie at or after the pass's cursor.
-    pub(crate) async fn send(mut self, blocks: &[ChangeSet], sizes: &[u64]) -> Result<()> {
+    /// Sends the `blocks` of each volume that lie at or after the pass's cursor. Returns the voucher of all of them.
+    pub(crate) async fn send(mut self, blocks: &[ChangeSet], sizes: &[u64]) -> Result<Option<PointId>> {
         let cursor = self.pass.cursor;
-        let runs = |volume: usize| {
-            runs_of(&blocks[volume], if volume == cursor.volume { cursor.block } else { 0 }, sizes[volume])
+        let rest = |volume: usize| {
+            let end = sizes[volume] / BLOCK_LEN;
+            blocks_before(cursor, volume, end)..end
         };
+        let runs = |volume: usize| runs_of(&blocks[volume], rest(volume));
         let volumes = cursor.volume..blocks.len();
         self.progress.total = volumes.clone().flat_map(runs).map(|run| run.count * BLOCK_LEN).sum();
         self.count(0).await?;
         for volume in volumes.filter(|volume| runs(*volume).next().is_some()) {
-            let mut reader = self.session.site.open(volume, self.access).await?;
-            self.send_volume(volume, &mut reader, runs(volume)).await?;
+            let mut reader = self.session.site.open(volume, self.manner.access).await?;
+            let Range { start, end } = rest(volume);
+            let middle = blocks_before(self.manner.compares_until, volume, end).max(start);
+            for part in [start..middle, middle..end] {
+                self.send_runs(volume, &mut reader, runs_of(&blocks[volume], part)).await?;
+            }
         }
-        Ok(())
+        self.renew_voucher().await?;
+        Ok(self.voucher)
     }
 
-    async fn send_volume(
+    fn compares(&self, volume: usize, block: u64) -> bool {
+        Cursor { volume, block } < self.manner.compares_until
+    }
+
+    /// Sends runs that are all compared, or of which none is.
+    async fn send_runs(
         &mut self,
         volume: usize,
         reader: &mut S::Volume,
         runs: impl Iterator<Item = Run>,
     ) -> Result<()> {
-        let most = if self.compares { S::WINDOW_BLOCKS } else { S::BATCH_BLOCKS };
+        let mut runs = runs.peekable();
+        let compares = runs.peek().is_some_and(|run| self.compares(volume, run.start));
+        let most = if compares { S::WINDOW_BLOCKS } else { S::BATCH_BLOCKS };
         let (mut batch, mut room, mut holes) = (Vec::new(), most, Holes::default());
         for run in runs {
             let (mut at, end) = (run.start, run.start + run.count);
@@ -118,12 +161,12 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
             return Ok(());
         }
         let (read, count) = (reader.read(&runs).await, count_of(&runs));
-        if read.is_err() && self.access != Access::Live {
+        if read.is_err() && self.manner.access != Access::Live {
             // The next session reads the live volume, in case the point lacks these blocks for good.
             self.session.site.discard(self.pass.point, true).await?;
         }
         let bytes = read?;
-        if self.compares {
+        if self.compares(volume, runs[0].start) {
             self.send_differing(volume, runs, &bytes).await?;
         } else {
             self.session.link.send(Message::Data { volume, runs, bytes }).await?;
@@ -145,10 +188,37 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
         Ok(())
     }
 
+    /// Gives the standby a point that has all writes which the blocks so far may hold [P48]. The last one serves again
+    /// if no client has written since.
+    async fn renew_voucher(&mut self) -> Result<()> {
+        let Some(old) = self.voucher else { return Ok(()) };
+        let site = self.session.site;
+        let mut point = old;
+        if site.written_since(old).await? > 0 {
+            point = site.new_id()?;
+            site.cut(Cut { id: point, time: site.now(), keeps: Keeps::Nothing }).await?;
+        }
+        self.session.link.send(Message::Voucher { point }).await?;
+        let Message::Ready = self.session.receive().await? else {
+            return Err(unexpected("its receipt"));
+        };
+        self.voucher = Some(point);
+        self.vouched = site.now();
+        self.voucher_interval = VOUCHER_INTERVAL_MAX.min(2 * self.voucher_interval);
+        // The standby has committed the new point, and never comes back to the old one [P19].
+        if old != point && old != self.pass.point {
+            site.discard(old, false).await?;
+        }
+        Ok(())
+    }
+
     /// Counts blocks as done, and tells the progress once a second.
     async fn count(&mut self, blocks: u64) -> Result<()> {
-        self.session.go_on(self.may_pause)?;
+        self.session.go_on(self.manner.may_pause)?;
         self.progress.done += blocks * BLOCK_LEN;
+        if self.session.site.now().abs_diff(self.vouched) >= self.voucher_interval {
+            self.renew_voucher().await?;
+        }
         let now = self.session.site.now();
         if std::mem::replace(&mut self.told, now) != now {
             let progress = Progress { unsent: self.session.count_unsent().await, ..self.progress };

@@ -22,6 +22,8 @@ pub(crate) struct Session<'a, S, L> {
     pub(crate) far_time: Option<u64>,
     /// At a source: its own point that has the content of the far site's recovery point.
     pub(crate) far_point: Option<PointId>,
+    /// At a source: the point of the last pass that this session has ended.
+    pub(crate) ended: Option<PointId>,
     /// When the bytes written since that point were last counted, and how many they were.
     pub(crate) counted: Option<(u64, Option<u64>)>,
     /// At a source: when it has last looked for bad blocks.

@@ -47,6 +47,8 @@ pub trait Site: Sized {
     fn nodes(&self) -> Vec<FarNode>;
     /// The findings about the mirror's volumes, the gravest first. `None` below the feature level for errands.
     fn findings(&self) -> Option<Vec<FarFinding>>;
+    /// True from the feature level on at which a position can hold a voucher.
+    fn keeps_voucher(&self) -> bool;
     /// The time in seconds since 1970.
     fn now(&self) -> u64;
     /// The seconds since the recovery point that the record dates to `time`, even if the clock has stepped since.

@@ -2,15 +2,17 @@
 
 use std::ops::Range;
 
-use blkrepl_cluster::mirrors::{CommonPoint, Cursor, Mirror, Pass, RecoveryPoint, Role, Start, Step};
+use blkrepl_cluster::mirrors::{
+    CommonPoint, Cursor, Mirror, Pass, RecoveryPoint, Role, Start, Step, Voucher,
+};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::LineageId;
 use blkrepl_snapshots::{ChangeSet, PointId};
 
 use crate::care::Errands;
 use crate::message::{BAD_RUNS_MAX, BLOCK_LEN, Holding, Message};
-use crate::plan::{needed, plan, since};
-use crate::sender::Sender;
+use crate::plan::{Plan, needed, plan, since};
+use crate::sender::{Manner, Sender};
 use crate::session::{Session, unexpected};
 use crate::site::{Access, Cut, Keeps, Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
@@ -37,6 +39,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         errands: Option<Errands>,
     ) -> Result<bool> {
         let settings = record.settings;
+        self.stop_orphaned_comparison(record).await?;
         let repair = match errands {
             Some(errands) => self.tend(record, errands).await?,
             None => None,
@@ -85,7 +88,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             return Err(unexpected("what it holds"));
         };
         let before = self.site.points().await?;
-        let mut position = plan(&holding, &before);
+        let Plan { mut position, doubted_until } = plan(&holding, &before, self.ended);
         self.note_contact().await?;
         self.tidy(&before, &needed(&holding, &position), position.pass.map(|pass| pass.point)).await?;
 
@@ -104,15 +107,23 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let sizes: Vec<u64> = held.iter().map(|point| point.size).collect();
         // One more second, because times are rounded down.
         let age = if is_new { 0 } else { self.site.now().saturating_sub(pass.time) + 1 };
+        // A point that has lost its content never gets it back. So if it has it at the end, all sessions have read it.
+        let access = if points.has_content(pass.point) { Access::Point(pass.point) } else { Access::Live };
+        if access == Access::Live && holding.keeps_voucher {
+            position.voucher.get_or_insert(Voucher { point: pass.point, until: pass.cursor });
+        }
+        let voucher = position.voucher.map(|voucher| voucher.point);
         self.link.send(Message::Pass { position: Box::new(position), sizes: sizes.clone(), age }).await?;
 
         let blocks = self.blocks_to_send(start, pass, &sizes, &holding.joining).await?;
         let has_brought =
             wanted.iter().all(|(volume, run)| is_new && blocks[*volume].next_unchanged(run.start) >= run.end);
-        // A point that has lost its content never gets it back. So if it has it at the end, all sessions have read it.
-        let access = if points.has_content(pass.point) { Access::Point(pass.point) } else { Access::Live };
-        let compares = matches!(start, Start::Common { .. } | Start::Unknown);
-        Sender::new(self, pass, access, compares, may_pause).send(&blocks, &sizes).await?;
+        let compares_until = match start {
+            Start::Common { .. } | Start::Unknown => Cursor { volume: sizes.len(), block: 0 },
+            Start::Base(_) | Start::Blank => doubted_until,
+        };
+        let manner = Manner { access, compares_until, may_pause };
+        let voucher = Sender::new(self, pass, manner, voucher).send(&blocks, &sizes).await?;
         let after = self.same_points(&lineages).await?;
         let is_exact = after.has_content(pass.point) || mutated(Mutation::P18);
         if mutated(Mutation::P19) {
@@ -123,12 +134,17 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             return Err(unexpected("the end of the pass"));
         };
 
+        self.ended = Some(pass.point);
         if recovery.is_some() {
             (self.far_time, self.far_point) = (Some(pass.time), Some(pass.point));
         }
         self.note_contact().await?;
         self.count_pass();
-        self.tidy(&after, &still_needed(&holding, pass.point, recovery.is_some()), None).await?;
+        let mut kept = vec![pass.point];
+        if recovery.is_none() {
+            kept.extend(holding.commons.iter().map(|common| common.far).chain(voucher));
+        }
+        self.tidy(&after, &kept, None).await?;
         Ok((
             recovery.filter(|_| is_exact).map(|recovery| Arrival { is_new, recovery, lineages }),
             has_brought,
@@ -200,10 +216,4 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             }
         }
     }
-}
-
-/// The points that the source keeps after a pass to `point`.
-fn still_needed(holding: &Holding, point: PointId, has_arrived: bool) -> Vec<PointId> {
-    let commons = holding.commons.iter().map(|common| common.far).filter(|_| !has_arrived);
-    commons.chain([point]).collect()
 }

@@ -27,8 +27,10 @@ fn checked(position: &Position, sizes: &[u64], holding: &Holding, volumes: usize
         }
         Start::Blank | Start::Unknown => true,
     };
-    let goes_on =
-        |pass: &Pass| pass.cursor == Cursor::default() || held.is_some_and(|held| held.pass == Some(*pass));
+    let goes_on = |pass: &Pass| {
+        let begun = held.and_then(|held| held.pass).filter(|begun| begun.point == pass.point);
+        pass.cursor <= begun.map(|begun| begun.cursor).unwrap_or_default()
+    };
     let pass = position.pass.filter(|pass| fits && is_offered && goes_on(pass));
     pass.ok_or_else(|| Trouble::violation("its pass does not fit what this site holds"))
 }
@@ -52,7 +54,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     }
 
     async fn take_pass(&mut self, far: &Standing) -> Result<()> {
-        let points = self.site.points().await?;
+        let points = self.renew_recovery().await?;
         let holding = self.holding(&points, far).await?;
         let answered = self.site.now();
         self.link.send(Message::Holding(Box::new(holding.clone()))).await?;
@@ -71,17 +73,38 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             self.tell_changes(standby, pass.cursor.volume, &sizes, &holding.joining).await?;
         }
         let intake = Intake::new(self, position.clone(), pass, &sizes, far.role == Role::Source);
-        let is_exact = intake.take(&points).await?;
+        let (is_exact, voucher) = intake.take(&points).await?;
 
-        let position = Position { start: Start::Base(pass.point), pass: None, ..position };
+        let position = Position { start: Start::Base(pass.point), pass: None, voucher: None, ..position };
         let recovery = if is_exact {
             Some(self.arrive(position, Pass { time: answered.saturating_sub(age), ..pass }).await?)
         } else {
-            self.commit(Step::Advance(position)).await?;
+            self.commit(Step::Advance(Position { voucher, ..position })).await?;
             None
         };
         self.count_pass();
         self.link.send(Message::Done { recovery }).await
+    }
+
+    /// Replaces a lost recovery point, if no pass has begun since it was cut [P50]. The volumes still have its content,
+    /// which may be the only copy of the last writes. Returns the points afterwards.
+    async fn renew_recovery(&self) -> Result<Points> {
+        let points = self.site.points().await?;
+        let record = self.record()?;
+        let (Some(position), Some(recovery), Some(common)) =
+            (record.position, record.recovery, record.common)
+        else {
+            return Ok(points);
+        };
+        let is_whole = position.start == Start::Base(common.far)
+            && position.pass.is_none()
+            && position.standby_lineages == points.lineages();
+        if points.has_content(recovery.point) || !is_whole || mutated(Mutation::P50) {
+            return Ok(points);
+        }
+        self.arrive(position, Pass { point: common.far, time: recovery.time, cursor: Cursor::default() })
+            .await?;
+        self.site.points().await
     }
 
     /// What this standby has. Deletes the points that neither site can need.
@@ -113,6 +136,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             is_blank: record.is_blank,
             bad,
             joining,
+            keeps_voucher: self.site.keeps_voucher(),
         })
     }
 

@@ -172,10 +172,10 @@ mod tests {
 
     #[test]
     fn releases_without_a_common_protocol_say_which_to_upgrade() {
-        let later = |oldest| Release { version: "9.0".into(), oldest, newest: 3 };
-        assert_eq!(Release::ours().agree(&later(1)), Ok(2));
-        let refusal = Release::ours().agree(&later(3)).unwrap_err();
-        assert_eq!(later(3).agree(&Release::ours()), Err(refusal.clone()));
+        let later = |oldest| Release { version: "9.0".into(), oldest, newest: 4 };
+        assert_eq!(Release::ours().agree(&later(1)), Ok(3));
+        let refusal = Release::ours().agree(&later(4)).unwrap_err();
+        assert_eq!(later(4).agree(&Release::ours()), Err(refusal.clone()));
         assert!(refusal.text.contains("and 9.0 cannot mirror") && refusal.text.contains("upgrade the older"));
         // What every release has to read.
         let told = br#"{"Refusal":{"kind":"unheard_of","text":"no","more":1}}"#;

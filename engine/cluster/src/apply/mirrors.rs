@@ -222,6 +222,7 @@ mod tests {
             standby_lineages: vec![],
             start: Start::Base(point),
             pass: None,
+            voucher: None,
         };
         let recovery = RecoveryPoint { point, time: 1, is_given_up: false };
         let common = CommonPoint { own: point, far: point };

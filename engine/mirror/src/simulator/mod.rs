@@ -22,6 +22,7 @@ const COVERAGE: &[&str] = &[
     "exact pass",
     "loose pass",
     "pass resumed",
+    "voucher cut",
     "pass from a common point",
     "pass that compares everything",
     "forced promotion",
@@ -32,6 +33,7 @@ const COVERAGE: &[&str] = &[
     "volume restored",
     "follow",
     "site set back",
+    "site set back to another era",
     "recovery point given up",
     "rot",
     "comparison ends",
@@ -66,10 +68,4 @@ fn a_seed_always_takes_the_same_steps() {
 #[test]
 fn a_volume_that_leaves_right_after_a_change_and_returns_keeps_the_common_point() {
     assert_eq!(run::run(706).violation, None);
-}
-
-/// Only one of a thousand seeds or so comes to this.
-#[test]
-fn p27_a_position_is_void_if_the_source_lacks_the_point_of_its_pass() {
-    assert_eq!(run::run(2056).violation, None);
 }

@@ -142,6 +142,10 @@ impl Site for Node {
         Some(Vec::new())
     }
 
+    fn keeps_voucher(&self) -> bool {
+        !self.world.borrow().is_level_held
+    }
+
     fn now(&self) -> u64 {
         self.world.borrow().now / 1000
     }
@@ -258,7 +262,11 @@ impl Site for Node {
     }
 
     async fn written_since(&self, since: PointId) -> Result<u64> {
-        self.on(0, |volume| Some(volume.changes(since, None)?.len() as u64 * BLOCK_LEN)).await
+        let mut blocks = 0;
+        for volume in 0..self.count() {
+            blocks += self.on(volume, |volume| volume.changes(since, None)).await?.len() as u64;
+        }
+        Ok(blocks * BLOCK_LEN)
     }
 
     async fn open(&self, volume: usize, access: Access) -> Result<Connection> {
@@ -311,23 +319,8 @@ impl Site for Node {
 impl Connection {
     async fn request<R>(&self, effect: impl FnOnce(&mut Model) -> Option<R>) -> Result<R> {
         let served = |world: &mut World| {
-            let far = world.sites[1 - self.node.site].record();
-            let pass = far.and_then(|far| Some(far.position.as_ref()?.pass?.point));
             let cluster = &mut world.sites[self.node.site];
             let volume = &mut cluster.volumes[self.volume];
-            // Not covered: a source that is set back into the middle of a loose pass.
-            let is_in_pass = |image: &Model| {
-                volume
-                    .points
-                    .last()
-                    .map(|at| at.id)
-                    .into_iter()
-                    .chain(pass)
-                    .any(|id| image.find(id).is_some())
-            };
-            cluster.image.take_if(|(_, image)| {
-                self.access == Access::Live && image.get(self.volume).is_some_and(is_in_pass)
-            });
             let is_admitted =
                 cluster.log[volume.applied - 1].as_ref().is_some_and(|record| match self.access {
                     Access::Standby(session) => record.admits_session(session),

@@ -39,6 +39,8 @@ pub(super) struct Cluster {
     pub(super) report: Report,
     /// Since the role last changed, a replica was promoted by force or a store was lost.
     pub(super) is_damaged: bool,
+    /// The same at any time, or the site was set back.
+    pub(super) was_damaged: bool,
 }
 
 pub(super) struct World {
@@ -48,6 +50,8 @@ pub(super) struct World {
     pub(super) sites: [Cluster; 2],
     /// How many of a thousand calls fail.
     pub(super) failing: u64,
+    /// The sites are below the feature level at which a position holds a voucher.
+    pub(super) is_level_held: bool,
     /// The content at each cut, and its time in seconds.
     pub(super) cuts: BTreeMap<PointId, (Content, u64)>,
     /// For each cut, the points in the past of each volume.
@@ -60,7 +64,6 @@ pub(super) struct World {
     is_forced: bool,
     /// The sites have had a common point, and nothing has happened that may take it away.
     pub(super) has_common: bool,
-    pub(super) was_damaged: bool,
     pub(super) violation: Option<String>,
     pub(super) trace: Vec<String>,
     pub(super) coverage: BTreeMap<&'static str, u64>,
@@ -114,23 +117,33 @@ impl Cluster {
 impl World {
     pub(super) fn new(rng: Xoshiro256PlusPlus, sites: [Cluster; 2]) -> Self {
         let (cuts, pasts, handed, violation, trace, coverage) = Default::default();
-        let (now, failing, is_forced, has_common, was_damaged) = (1_000_000, 0, false, false, false);
+        let (now, failing, is_forced, has_common) = (1_000_000, 0, false, false);
         Self {
             rng,
             now,
             sites,
             failing,
+            is_level_held: false,
             cuts,
             pasts,
             half_restored: BTreeSet::new(),
             handed,
             is_forced,
             has_common,
-            was_damaged,
             violation,
             trace,
             coverage,
         }
+    }
+
+    pub(super) fn was_damaged(&self) -> bool {
+        self.sites.iter().any(|site| site.was_damaged)
+    }
+
+    /// A site has gone back to before a change of roles. Until the sites meet, it cannot know of that change.
+    pub(super) fn forget_roles(&mut self) {
+        self.is_forced = true;
+        self.handed = None;
     }
 
     pub(super) fn below(&mut self, limit: usize) -> usize {
@@ -211,9 +224,8 @@ impl World {
             }
             Change::RolledBack { .. } => {
                 let promised = before.recovery.map(|recovery| self.cuts[&recovery.point].0.clone());
-                let is_whole =
-                    promised.is_none_or(|content| content == own) || self.was_damaged && is_damaged;
-                let was_lost = before.role == Role::Dissolving && self.was_damaged;
+                let is_whole = promised.is_none_or(|content| content == own) || is_damaged;
+                let was_lost = before.role == Role::Dissolving && self.sites[site].was_damaged;
                 self.require(
                     is_whole || was_lost,
                     "the volumes are opened without the content of the recovery point",
@@ -244,7 +256,10 @@ impl World {
                     let volume = &self.sites[site].volumes[index_of(id)];
                     let whole = before.recovery.and_then(|old| volume.find(old.point)?.content.as_ref());
                     let is_whole = whole.is_none_or(|whole| trimmed(whole) == trimmed(&volume.live));
-                    self.require(is_whole || self.was_damaged, "a volume leaves the mirror with half a pass");
+                    self.require(
+                        is_whole || self.sites[site].is_damaged,
+                        "a volume leaves the mirror with half a pass",
+                    );
                     self.cover("volume leaves");
                 }
                 self.has_common = true;
@@ -253,7 +268,7 @@ impl World {
             Step::Advance(position) => {
                 let is_unknown = position.start == Start::Unknown;
                 self.require(
-                    !is_unknown || !self.has_common || self.was_damaged,
+                    !is_unknown || !self.has_common || self.was_damaged(),
                     "the common point was lost",
                 );
                 let common = before.common.filter(|_| before.recovery.is_some_and(|at| !at.is_given_up));
@@ -262,6 +277,13 @@ impl World {
                     pasts.all(|(past, (_, id))| past.contains(&common.far) || !before.volumes.contains(&id))
                 });
                 self.require(descends, "a pass overwrites a recovery point that the source has lost");
+                if position
+                    .voucher
+                    .zip(position.pass)
+                    .is_some_and(|(voucher, pass)| voucher.point != pass.point)
+                {
+                    self.cover("voucher cut");
+                }
                 let goes_on = |pass| before.position.as_ref().is_some_and(|old| old.pass == Some(pass));
                 self.cover(match (position.start, position.pass) {
                     (_, None) => "loose pass",
@@ -278,7 +300,7 @@ impl World {
             }
             Step::Compared(comparison) => {
                 let is_clean = comparison.differing + comparison.unreadable == 0;
-                self.require(is_clean || self.was_damaged, "a comparison reports blocks that are right");
+                self.require(is_clean || self.was_damaged(), "a comparison reports blocks that are right");
                 self.cover(if comparison.is_running() { "comparison goes on" } else { "comparison ends" });
             }
             Step::TakeOver { .. } => {
@@ -300,7 +322,7 @@ impl World {
             let named = cluster.record().and_then(|record| record.recovery);
             let has =
                 |point| cluster.mirrored().all(|v| v.find(point).is_some_and(|held| held.content.is_some()));
-            let is_kept = named.is_none_or(|recovery| has(recovery.point)) || self.was_damaged;
+            let is_kept = named.is_none_or(|recovery| has(recovery.point)) || cluster.was_damaged;
             let is_tidy =
                 cluster.mirrored().all(|v| v.points.iter().filter(|point| point.is_mirrors).count() < 20);
             let is_in_its_era = cluster.record().is_none_or(|record| {

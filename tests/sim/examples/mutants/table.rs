@@ -251,13 +251,14 @@ table! {
     P19: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P20: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P21: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
-    P22: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P22: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p22_a_voucher_that_was_cut_after_a_forced_promotion_does_not_count"];
     P23: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P24: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P25: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P26: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P27: Test("the simulator of two sites is a test"), [
-        "mirror::simulator::p27_a_position_is_void_if_the_source_lacks_the_point_of_its_pass"];
+        "mirror::simulator::run::scenes::p27_a_position_is_void_if_the_source_lacks_the_point_of_its_pass"];
     P28: Test("a schedule on two chunks"), [
         "snapshots::tests::zeroes::p28_a_stretch_serves_no_snapshot_that_is_cut_while_it_is_found"];
     P29: Test("the simulator's clients need their trims"), [
@@ -276,6 +277,12 @@ table! {
     P38: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P39: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P40: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P48: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p48_a_first_copy_compares_what_a_source_that_went_back_cannot_vouch_for"];
+    P49: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p49_a_loose_pass_is_no_base_for_a_source_that_went_back_into_it"];
+    P50: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p50_a_standby_that_has_lost_its_snapshots_still_keeps_its_newer_data"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

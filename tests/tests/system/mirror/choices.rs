@@ -10,6 +10,7 @@ use blkrepl_tests::proc::refused;
 use blkrepl_tests::sites::Site;
 use blkrepl_tests::status;
 use blkrepl_tests::wait::wait_for;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{MIB, Model, wait_finding, with_sites};
@@ -78,6 +79,38 @@ fn p26_a_standby_that_follows_an_older_source_keeps_its_data_as_a_snapshot() {
         old.check_arrives(fleet, FAR)?;
         new.check(fleet, FAR, kept(&said)?)?;
         [FAR, NEAR].iter().try_for_each(|site| wait_finding(fleet, *site, "mirror_diverged", false))
+    });
+}
+
+#[test]
+fn p48_a_source_that_boots_from_an_image_of_its_first_copy_leaves_no_later_write_at_the_standby() {
+    with_sites("mirror_back_first_copy", [NEAR, FAR], 4 * MIB, |fleet| {
+        let mut old = Model::blank(4 * MIB);
+        old.fill(fleet, NEAR, 4 * MIB)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1s --rate 1MiB", "")?;
+        let pause_after = |fleet: &Fleet, bytes: u64| {
+            FAR.wait(fleet, "a part of the copy", |mirror| {
+                mirror["link"]["received_bytes"].as_u64() > Some(bytes)
+            })?;
+            NEAR.must(fleet, "mirror pause shop")?;
+            FAR.wait(fleet, "the pause", |mirror| mirror["pass"].is_null()).map(drop)
+        };
+        pause_after(fleet, 1 << 19)?;
+        // After a crash, the busy regions would count as changed, and be sent again.
+        fleet.end("near1", Signal::TERM)?;
+        copy_machine(fleet, "near1", "image")?;
+        NEAR.start(fleet)?;
+        old.clone().fill(fleet, NEAR, 4 * MIB)?;
+        let received = FAR.counter(fleet, "received_bytes")?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        pause_after(fleet, received + (2 << 20))?;
+        NEAR.kill(fleet)?;
+        copy_machine(fleet, "image", "near1")?;
+        NEAR.start(fleet)?;
+        NEAR.must(fleet, "mirror set shop --rate none")?;
+        // The standby's version of this setting is the newer one.
+        FAR.must(fleet, "mirror resume shop")?;
+        old.check_arrives(fleet, FAR)
     });
 }
 

@@ -166,6 +166,10 @@ impl Site for NodeSite {
         )
     }
 
+    fn keeps_voucher(&self) -> bool {
+        self.ops.state().level >= Level::MIRROR_PROOFS
+    }
+
     fn now(&self) -> u64 {
         wall_seconds()
     }

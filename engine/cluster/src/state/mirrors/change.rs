@@ -87,6 +87,7 @@ impl Change {
                 step: Step::Compared(_) | Step::Outlined(_) | Step::Expect(_) | Step::Settle,
                 ..
             } => Level::MIRROR_CARE,
+            Self::Step { step: Step::Advance(Position { voucher: Some(_), .. }), .. } => Level::MIRROR_PROOFS,
             _ => Level::MIRRORS,
         }
     }

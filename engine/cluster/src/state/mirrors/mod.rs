@@ -28,7 +28,7 @@ pub use self::comparison::{Comparison, ComparisonState, FLAWS_MAX, Flaw};
 pub use self::gate::ROLLBACK_CLIENT;
 pub use self::record::{
     CommonPoint, Contact, Cursor, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Pass, Position,
-    RecoveryPoint, Role, Start,
+    RecoveryPoint, Role, Start, Voucher,
 };
 pub use self::roster::{Keyed, OFFER_LABEL, Outline, OutlinedService, OutlinedVolume, Roster, VolumeKey};
 use super::ClusterState;

@@ -177,6 +177,19 @@ pub struct Position {
     pub start: Start,
     /// The pass that has begun from there.
     pub pass: Option<Pass>,
+    /// The voucher of that pass, or else of the last pass, if the pass has read the source's live volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub voucher: Option<Voucher>,
+}
+
+/// A point that the source has cut after it had read blocks of a loose pass. A source that has this point also has all
+/// writes that those blocks hold [P48].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voucher {
+    /// The source's point.
+    pub point: PointId,
+    /// It vouches for the blocks before this one.
+    pub until: Cursor,
 }
 
 /// Which blocks a pass brings.

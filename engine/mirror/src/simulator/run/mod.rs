@@ -62,7 +62,7 @@ fn give_up(world: &mut World, site: usize) {
     let cluster = &world.sites[site];
     let has_stopped = cluster.report.trouble.as_ref().is_some_and(|why| why.kind == TroubleKind::Diverged);
     if let Some(recovery) = cluster.record().and_then(|record| record.recovery).filter(|_| has_stopped) {
-        world.require(world.was_damaged, "the standby stops the passes without a cause");
+        world.require(world.was_damaged(), "the standby stops the passes without a cause");
         let _may_be_refused = world.commit(site, Change::GiveUp(recovery.point));
     }
 }
@@ -87,6 +87,7 @@ fn start(seed: u64) -> Run {
     ];
     let world = Rc::new(RefCell::new(World::new(rng, sites)));
     world.borrow_mut().failing = failing;
+    world.borrow_mut().is_level_held = seed.is_multiple_of(5);
     Run {
         world,
         tasks: Vec::new(),
@@ -325,7 +326,7 @@ impl Run {
             },
         };
         cluster.is_damaged |= damages;
-        world.was_damaged |= damages;
+        cluster.was_damaged |= damages;
         world.note(site, format_args!("volume {at}: {what}"));
     }
 
@@ -340,7 +341,7 @@ impl Run {
         }
     }
 
-    /// Makes an image of a site, or boots the site from the image, if that has the site's present role.
+    /// Makes an image of a site, or boots the site from the image. An image from before the sites have met is of no use.
     fn set_back(&mut self, site: usize) {
         let world = &mut *self.world.borrow_mut();
         let cluster = &mut world.sites[site];
@@ -348,18 +349,21 @@ impl Run {
         else {
             return;
         };
-        let fits =
-            |(then, _): &(Mirror, _)| (then.role, then.era, &then.far) == (now.role, now.era, &now.far);
+        let fits = |(then, _): &(Mirror, _)| then.far == now.far;
         let Some((record, mut volumes)) = cluster.image.take().filter(fits) else {
             cluster.image = Some((now, cluster.volumes.clone()));
             return;
         };
         self.tasks.retain(|task| task.site != site);
+        let is_other_era = record.era != now.era;
         cluster.log.push(Some(record));
         volumes.iter_mut().for_each(|volume| volume.fail_over(cluster.log.len()));
         let log = std::mem::take(&mut cluster.log);
-        *cluster = Cluster { log, volumes, is_damaged: true, ..Cluster::default() };
-        world.was_damaged = true;
+        *cluster = Cluster { log, volumes, is_damaged: true, was_damaged: true, ..Cluster::default() };
+        if is_other_era {
+            world.forget_roles();
+            world.cover("site set back to another era");
+        }
         world.note(site, "is set back to an image");
         world.cover("site set back");
     }
@@ -374,7 +378,11 @@ impl Run {
             give_up(world, site);
             let far = &world.sites[1 - site];
             let is_stuck = far.role() == Some(Role::Promoting) && far.recovery().is_none();
+            let era_of = |site: &Cluster| site.record().map(|record| record.era);
+            let is_behind = era_of(far) < era_of(&world.sites[site])
+                && world.sites[site].role().is_some_and(Role::is_standby);
             let far_leads = !is_stuck
+                && !is_behind
                 && matches!(far.role(), Some(Role::Source | Role::Leaving { .. } | Role::Promoting));
             let change = match world.sites[site].role() {
                 Some(Role::Superseded) if far_leads => Change::Yield,
@@ -431,7 +439,12 @@ impl Run {
             .sites
             .iter()
             .all(|site| site.role().is_some_and(Role::is_standby) && site.recovery().is_none());
-        world.require(is_lost && world.was_damaged, "the standby does not catch up");
+        // The operator of a standby without a whole state is told to begin again, if the source is of an earlier era.
+        let must_rejoin = world.sites.iter().any(|site| {
+            let trouble = site.report.trouble.as_ref();
+            site.recovery().is_none() && trouble.is_some_and(|why| why.text.contains("join it again"))
+        });
+        world.require((is_lost || must_rejoin) && world.was_damaged(), "the standby does not catch up");
     }
 
     /// Blocks rot at both sites, with and without an error. The source heals itself, and one comparison the rest.
