@@ -308,6 +308,8 @@ mutations! {
     ProvisionalEntryTrusted = "provisional-entry-trusted",
     /// A new copier takes damage in its own store for the loss of all replicas (`try_elsewhere`).
     DamageIsFinal = "damage-is-final",
+    /// P31: a transfer evicts the older snapshots at the limit, beyond which the store grows afterwards (`need`).
+    TransferEvictsFirst = "transfer-evicts-first",
 }
 
 impl Mutation {

@@ -97,7 +97,7 @@ impl Copier {
         }
     }
 
-    /// Handles a request to zero a range that the client has only trimmed. The copier may leave it out.
+    /// Handles a request to zero a range that the client has only trimmed. It fails rather than crowd the store.
     pub fn handle_trim(
         &mut self,
         now: Nanos,

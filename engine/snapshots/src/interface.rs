@@ -228,6 +228,8 @@ pub enum Command {
     },
     /// Says that the store will not grow as [`Notice::WantsRoom`] has asked.
     RefuseRoom(RoomWish),
+    /// Says that the store has not grown because of a failure that may pass.
+    PostponeRoom(RoomWish),
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.
     Rollback(PointId),
@@ -308,14 +310,26 @@ pub enum SnapshotError {
 pub struct RoomWish {
     /// The size that the store has, in bytes.
     pub size: u64,
-    /// A pinned snapshot would be evicted next.
-    pub is_for_pin: bool,
+    /// What the room is for.
+    pub need: RoomNeed,
+}
+
+/// What more room is needed for. Each need may take more of the disks than the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RoomNeed {
+    /// The writes of clients.
+    Writes,
+    /// The pass of a mirror, or `snapshot receive`. The store grows beyond its limit for the last whole state before
+    /// such a transfer, so it would be no use to evict the older snapshots first.
+    Transfer,
+    /// A pinned snapshot, which would be evicted next.
+    Pin,
 }
 
 /// Something that has happened to the points of a volume without a command, or long after one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The store fills up. The driver must have it enlarged, or give [`Command::RefuseRoom`], because writes may wait.
+    /// The store fills up. The driver must have it enlarged, or say that it does not grow, because writes may wait.
     WantsRoom(RoomWish),
     /// The store was nearly full, so the snapshot with this name has become a bookmark.
     Evicted(String),

@@ -55,7 +55,8 @@ pub use change_set::ChangeSet;
 pub use copier::Copier;
 pub use interface::{
     Answer, Command, HOLD_TIMEOUT, Inventory, ListedPoint, NAME_LEN_MAX, NewPoint, Notice, Origin, Output,
-    POINTS_MAX, Point, PointId, PointKind, Rollback, RoomWish, SnapshotError, Ticket, UNFINISHED_SUFFIX,
+    POINTS_MAX, Point, PointId, PointKind, Rollback, RoomNeed, RoomWish, SnapshotError, Ticket,
+    UNFINISHED_SUFFIX,
 };
 pub use layout::{STORE_SIZE_MIN, chunk_len_for};
 pub use session::{Engine, Memory};

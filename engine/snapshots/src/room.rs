@@ -2,20 +2,25 @@
 //!
 //! The transient point goes first. Then the writes wait for the store to grow [P31]. If it does not, the snapshots go
 //! from the oldest on, and the pinned ones last [P30].
+//!
+//! An ordinary client waits only as long as a guest waits for a disk. A transfer and a rollback have no such client, so
+//! they wait for the answer, and outlast a failure that may pass.
 
 use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::catalog::{Catalog, Record};
-use crate::interface::{Notice, Output, PointId, PointKind, RoomWish};
+use crate::interface::{Answer, Notice, Output, PointId, PointKind, RoomNeed, RoomWish};
 use crate::layout::SLOTS_MAX;
 use crate::state::{Growth, State};
 use crate::table::Kind;
 use crate::tasks::Shared;
 
-/// How long writes wait for a larger store, unless a pinned snapshot is at stake. Guests commonly wait 30 s for a disk.
+/// How long the writes of clients wait for a larger store. Guests commonly wait 30 s for a disk.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(20);
+/// For how long the other writes ask again when the growth is postponed.
+pub(crate) const POSTPONED_TIMEOUT: Duration = Duration::from_secs(120);
 /// For how long a refusal holds when a snapshot would be evicted, and while there is still room.
 const REFUSAL_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
@@ -40,22 +45,34 @@ fn victim(catalog: &Catalog, spared: &[PointId]) -> Option<Victim> {
     catalog.records.iter().enumerate().filter(may_go).map(victim).min()
 }
 
+/// What a larger store is needed for now.
+pub(crate) fn need(state: &State, spared: &[PointId]) -> RoomNeed {
+    let is_receiving = state.has_store_2 && state.catalog.before_receive().is_some();
+    if victim(&state.catalog, spared).is_some_and(|next| next.is_pinned) {
+        RoomNeed::Pin
+    } else if (is_receiving || !spared.is_empty()) && !mutated(Mutation::TransferEvictsFirst) {
+        RoomNeed::Transfer
+    } else {
+        RoomNeed::Writes
+    }
+}
+
 /// Asks for a larger store, unless that was refused within `pause`. True if an answer is to come.
-fn wish(state: &mut State, is_for_pin: bool, pause: Duration) -> bool {
+fn wish(state: &mut State, need: RoomNeed, pause: Duration) -> bool {
     let size = state.layout.store.size;
+    // With version 1, only the store of a mirror's standby grows by itself.
+    let may_grow = state.has_store_2 || need == RoomNeed::Transfer;
     match state.growth.filter(|last| last.wish.size == size) {
-        _ if !state.has_store_2 || u64::from(state.table.slots) == SLOTS_MAX || mutated(Mutation::P31) => {
-            false
-        }
+        _ if !may_grow || u64::from(state.table.slots) == SLOTS_MAX || mutated(Mutation::P31) => false,
         Some(Growth { refused: None, .. }) => true,
         Some(Growth { wish, refused: Some(at), .. })
-            if (wish.is_for_pin || !is_for_pin) && state.view.now < at.after(pause) =>
+            if wish.need >= need && state.view.now < at.after(pause) =>
         {
             false
         }
         _ => {
-            let wish = RoomWish { size, is_for_pin };
-            state.growth = Some(Growth { wish, refused: None, wait_until: None });
+            let wish = RoomWish { size, need };
+            state.growth = Some(Growth { wish, refused: None, is_postponed: false, wait_until: None });
             state.output(Output::Notice(Notice::WantsRoom(wish)));
             true
         }
@@ -65,22 +82,36 @@ fn wish(state: &mut State, is_for_pin: bool, pause: Duration) -> bool {
 /// Asks for a larger store in good time, so that no write has to wait for it.
 pub(crate) fn wish_early(state: &mut State, spared: &[PointId]) {
     if state.table.used > state.comfort() {
-        let is_for_pin = victim(&state.catalog, spared).is_some_and(|next| next.is_pinned);
-        wish(state, is_for_pin, REFUSAL_TIME.1);
+        // A transfer may yet fit within the limit.
+        let need = if need(state, spared) == RoomNeed::Pin { RoomNeed::Pin } else { RoomNeed::Writes };
+        wish(state, need, REFUSAL_TIME.1);
     }
 }
 
-impl Shared {
-    /// Waits for a larger store, although there is still room. True if it has come.
-    pub(crate) async fn grow_at_leisure(&self) -> bool {
-        self.grow(false, REFUSAL_TIME.1).await
+/// Notes the driver's answer that the store does not grow.
+pub(crate) fn note_refusal(state: &mut State, wish: RoomWish, is_postponed: bool) -> Answer {
+    if let Some(last) = state.growth.as_mut().filter(|last| last.wish == wish) {
+        last.refused = Some(state.view.now);
+        last.is_postponed = is_postponed;
     }
+    Answer::Done
+}
 
-    /// Waits for a larger store, unless that was refused within `pause`. True if it has come.
-    async fn grow(&self, is_for_pin: bool, pause: Duration) -> bool {
+/// True if the writes need not keep to [`GROWTH_TIMEOUT`].
+fn is_patient(state: &State, need: RoomNeed) -> bool {
+    need > RoomNeed::Writes || state.catalog.rollback.is_some()
+}
+
+fn is_postponed(state: &State) -> bool {
+    state.growth.is_some_and(|last| last.is_postponed && last.wish.size == state.layout.store.size)
+}
+
+impl Shared {
+    /// Waits for a larger store, unless that has just been refused. True if it has come.
+    pub(crate) async fn grow(&self, need: RoomNeed) -> bool {
         let size = self.with(|state| state.layout.store.size);
         let has_grown = |state: &State| state.layout.store.size != size;
-        while self.with(|state| !has_grown(state) && wish(state, is_for_pin, pause)) {
+        while self.with(|state| !has_grown(state) && wish(state, need, REFUSAL_TIME.0)) {
             let is_answered = |state: &mut State| {
                 (has_grown(state) || state.growth.is_none_or(|last| last.refused.is_some())).then_some(())
             };
@@ -88,7 +119,7 @@ impl Shared {
                 let limit = state.view.now.after(GROWTH_TIMEOUT);
                 state.growth.as_mut().map_or(limit, |last| *last.wait_until.get_or_insert(limit))
             });
-            if is_for_pin {
+            if self.with(|state| is_patient(state, need)) {
                 self.until(is_answered).await;
             } else if self.until_or(limit, is_answered).await.is_none() {
                 break;
@@ -98,10 +129,13 @@ impl Shared {
     }
 
     /// Makes room for `old`, and drops the chunks from it that no snapshot needs any more. Returns false if that would
-    /// take the target of a rollback, one of the snapshots `spared`, or a pinned snapshot for a write that may fail.
+    /// take the target of a rollback or one of the snapshots `spared`, or if no write waits for the room any more.
+    ///
+    /// The writes that spare a snapshot may fail. So they evict no pinned snapshot, and none while growth is postponed.
     pub(crate) async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>, spared: &[PointId]) -> bool {
-        // Whether the store has failed to grow, and then whether even for a pinned snapshot.
+        // The greatest need for which the store has failed to grow.
         let mut refused = None;
+        let patience_ends = self.now().after(POSTPONED_TIMEOUT);
         loop {
             let (fits, fits_reserve) = self.with(|state| {
                 old.retain(|(chunk, ..)| state.needs_copy(*chunk));
@@ -115,9 +149,17 @@ impl Shared {
                 continue;
             }
             let next = self.with(|state| victim(&state.catalog, spared));
-            let is_for_pin = next.is_some_and(|next| next.is_pinned);
-            if refused < Some(is_for_pin) {
-                refused = (!self.grow(is_for_pin, REFUSAL_TIME.0).await).then_some(is_for_pin);
+            let need = self.with(|state| need(state, spared));
+            let may_grow_later = self.with(|state| is_postponed(state) && is_patient(state, need));
+            if self.with(|state| state.waiting.is_empty()) {
+                return false;
+            } else if refused < Some(need) {
+                refused = (!self.grow(need).await).then_some(need);
+            } else if may_grow_later && !spared.is_empty() {
+                return false;
+            } else if may_grow_later && self.now() < patience_ends {
+                self.until_or(self.now().after(REFUSAL_TIME.0), |_| None::<()>).await;
+                refused = None;
             } else if let Some(next) = next.filter(|next| !next.is_pinned || spared.is_empty()) {
                 self.evict(next, old.len() as u32, spared).await;
             } else if !spared.is_empty() {

@@ -19,6 +19,7 @@ use crate::keep::{Streams, next_batch};
 use crate::layout::BLOCK;
 use crate::points::{TURN_TIMEOUT, cut_group};
 use crate::repeats::Write;
+use crate::room::note_refusal;
 use crate::sets::RUNS_PER_SLICE;
 use crate::state::{Action, Group, Loaded, Reply, State, View, Work, key_of};
 use crate::tasks::Shared;
@@ -320,10 +321,11 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
                 host.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::NoSpace) });
             }
         }
-        Action::Skip(key @ (conn, cookie, _)) => {
+        Action::FailTrim(key @ (conn, cookie, _)) => {
             state.zeroings.remove(&key);
             if !state.waiting.take_if(|request| key_of(request) == key).is_empty() {
-                host.out.push_back(Output::Reply { conn, cookie, result: Ok(ReplyData::None) });
+                // Not `NoSpace`, for which qemu pauses its guest by default.
+                host.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::Io) });
             }
         }
         Action::Reply(conn, cookie, result) => {
@@ -372,15 +374,8 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
         Command::Discard { id, keep_bookmark } => shared.in_turn(shared.discard(id, keep_bookmark)).await,
         Command::Rename { id, name, origin } => shared.in_turn(shared.rename(id, name, origin)).await,
         Command::Pin { id, is_pinned } => shared.in_turn(shared.pin(id, is_pinned)).await,
-        Command::RefuseRoom(wish) => shared.with(|state| {
-            let now = state.view.now;
-            state
-                .growth
-                .iter_mut()
-                .filter(|last| last.wish == wish)
-                .for_each(|last| last.refused = Some(now));
-            Ok(Answer::Done)
-        }),
+        Command::RefuseRoom(wish) => Ok(shared.with(|state| note_refusal(state, wish, false))),
+        Command::PostponeRoom(wish) => Ok(shared.with(|state| note_refusal(state, wish, true))),
         Command::Mark(runs) => shared.with(|state| {
             for run in runs {
                 let count = run.end.min(state.view.volume_size / BLOCK).saturating_sub(run.start);

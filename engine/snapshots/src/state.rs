@@ -56,8 +56,8 @@ pub(crate) enum Action {
     GiveUp,
     /// Fail the waiting writes of the connections that spare a snapshot.
     Refuse,
-    /// Answer a waiting trim without carrying it out.
-    Skip(RequestKey),
+    /// Fail a waiting trim, for whose copies the store has no room.
+    FailTrim(RequestKey),
     Reply(ConnId, Cookie, Result<Reply, ClientError>),
     Output(Output),
 }
@@ -147,8 +147,9 @@ pub(crate) enum Survey {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Growth {
     pub(crate) wish: RoomWish,
-    /// When it was refused.
+    /// When it was refused or postponed.
     pub(crate) refused: Option<Nanos>,
+    pub(crate) is_postponed: bool,
     /// When writes stop waiting for the answer; `None` until the first one waits.
     pub(crate) wait_until: Option<Nanos>,
 }

@@ -1,8 +1,8 @@
 //! Keeps zeroes from taking room, and trims from costing a snapshot.
 //!
-//! A request that zeroes or trims is *surveyed* first: the holes in its range need no copy, and a trim whose copies
-//! would crowd the store is left out [P29]. Zeroes that are about to be overwritten are kept as a stretch, together
-//! with the zeroes around them [P28].
+//! A request that zeroes or trims is *surveyed* first: the holes in its range need no copy. A trim whose copies would
+//! crowd the store waits for a larger store, and fails without one [P29]. Zeroes that are about to be overwritten are
+//! kept as a stretch, together with the zeroes around them [P28].
 
 use std::ops::Range;
 
@@ -11,6 +11,7 @@ use blkrepl_core::replica::{ClientOp, ClientRequest, EXTENTS_MAX};
 use blkrepl_core::wire::Run;
 use blkrepl_core::zeroes::is_zero;
 
+use crate::room::need;
 use crate::state::{Action, Loaded, State, Survey, key_of};
 use crate::stretches::ZONE_CHUNKS;
 use crate::table::Entry;
@@ -18,8 +19,8 @@ use crate::tasks::Shared;
 
 /// Where a volume shows no hole, so many bytes around a chunk of zeroes are read to find more of them.
 const WINDOW_LEN: u64 = 512 << 10;
-/// The store grows for a trim of up to so many bytes. A longer one, as of `mkfs`, may free a whole volume.
-const SMALL_TRIM_LEN_MAX: u64 = 4 << 20;
+/// The most bytes of a trim that are read at a time, to find the zeroes that are no holes.
+const SEARCH_LEN_MAX: u64 = 4 << 20;
 
 /// True of a waiting request for which nothing is copied yet, because its range has to be surveyed.
 pub(crate) fn awaits_survey(state: &State, request: &ClientRequest) -> bool {
@@ -65,12 +66,37 @@ impl Shared {
                 holes.into_iter().for_each(|run| state.blank.insert(run));
             }
         });
-        let mut may_wait = request.len <= SMALL_TRIM_LEN_MAX;
-        while !self.with(|state| is_void(state) || admit(state, &request)) {
-            if !may_wait {
-                return self.with(|state| state.actions.push_back(Action::Skip(key_of(&request))));
+        let is_over = || self.with(|state| is_void(state) || admit(state, &request));
+        if is_over() {
+            return;
+        }
+        self.find_blank(&request, cuts).await;
+        let mut may_grow = true;
+        while !is_over() {
+            if !may_grow {
+                return self.with(|state| state.actions.push_back(Action::FailTrim(key_of(&request))));
             }
-            may_wait = self.grow_at_leisure().await;
+            may_grow = self.grow(self.with(|state| need(state, &[]))).await;
+            // A primary that is cut off cannot enlarge the store, but its successor may.
+            self.until(|state| state.view.may_cut.then_some(())).await;
+        }
+    }
+
+    /// Reads the chunks that a request waits for, and notes those that hold only zeroes. A device shows no holes.
+    async fn find_blank(&self, request: &ClientRequest, cuts: u64) {
+        let (layout, size) = self.with(|state| (state.layout, state.view.volume_size));
+        let chunks: Vec<u64> = self.with(|state| state.awaited(request).collect());
+        let slices = chunks.chunks((SEARCH_LEN_MAX / layout.chunk) as usize);
+        for (offset, len) in slices.flat_map(|slice| layout.ranges(slice.iter().copied(), size)) {
+            let bytes = self.read(offset, len).await.unwrap_or_default();
+            if self.with(|state| state.cuts != cuts) {
+                return;
+            }
+            for (start, content) in (offset / layout.chunk..).zip(bytes.chunks(layout.chunk as usize)) {
+                if is_zero(content) {
+                    self.with(|state| state.blank.insert(Run { start, count: 1 }));
+                }
+            }
         }
     }
 

@@ -54,6 +54,9 @@ impl World {
 
     /// An answer is let go.
     pub(crate) fn check_answer(&mut self, id: NodeId, op: usize, values: &Result<Vec<u64>, ClientError>) {
+        if *values == Err(ClientError::Io) && self.may_fail_as_trim(id, op) {
+            return self.stats.saw("trim failed");
+        }
         let n = self.node_ref(id);
         let Some(config) = n.replica.as_ref().and_then(|r| r.config()) else { return };
         let (reign, epoch) = (config.reign, config.epoch);

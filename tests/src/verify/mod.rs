@@ -54,7 +54,7 @@ pub struct VerifierOptions {
     pub pause: Duration,
     /// Whether a load with a pause slows down while its test does not wait for it. Not in long runs.
     pub eases: bool,
-    /// Whether it trims, too. A trim need not zero its range while the snapshot space is crowded.
+    /// Whether it trims, too. A trim fails while the snapshot space is crowded and cannot grow.
     pub trims: bool,
     /// Longest wait for one answer on a connection that looks alive; then it is reset and replayed.
     pub answer_limit: Duration,

@@ -6,7 +6,8 @@ use blkrepl_core::replica::ClientError;
 use blkrepl_core::types::Store;
 
 use super::rig::{CHUNK, CLIENT, Rig, is_live_write, point};
-use crate::{Command, NewPoint, Notice, Origin, PointId, RoomWish, SnapshotError};
+use crate::room::POSTPONED_TIMEOUT;
+use crate::{Command, NewPoint, Notice, Origin, PointId, RoomNeed, RoomWish, SnapshotError};
 
 /// A full volume with the snapshots 1 and 2, each of which has 10 of the room's 29 slots to itself.
 fn with_two_snapshots() -> Rig {
@@ -64,7 +65,7 @@ fn a_write_that_may_fail_evicts_no_pinned_snapshot() {
     assert_eq!((&rig.replies[&refused], evicted(&rig)), (&Err(ClientError::NoSpace), vec![]));
 }
 
-const WISH: RoomWish = RoomWish { size: 2 << 20, is_for_pin: false };
+const WISH: RoomWish = RoomWish { size: 2 << 20, need: RoomNeed::Writes };
 
 /// Two snapshots, and a write that waits for a larger store.
 fn waiting_for_room() -> Rig {
@@ -105,8 +106,85 @@ fn a_pinned_snapshot_goes_only_when_room_is_refused_for_it() {
     rig.command(Command::RefuseRoom(WISH)).unwrap();
     rig.wait(Duration::from_secs(60));
     rig.run();
-    let for_pin = RoomWish { is_for_pin: true, ..WISH };
+    let for_pin = RoomWish { need: RoomNeed::Pin, ..WISH };
     assert_eq!((rig.live()[0], evicted(&rig), rig.wishes.last()), (3, vec!["p2"], Some(&for_pin)));
     rig.command(Command::RefuseRoom(for_pin)).unwrap();
     assert_eq!((rig.live()[0], evicted(&rig)), (4, vec!["p2", "p1"]));
+}
+
+const FOR_TRANSFER: RoomWish = RoomWish { need: RoomNeed::Transfer, ..WISH };
+
+/// Two snapshots in a store that is at its limit, and a transfer of 24 chunks that waits for more room.
+fn transferring(is_mirror: bool, has_store_2: bool) -> Rig {
+    let mut rig = with_two_snapshots();
+    rig.copier.offer_store_2(|| has_store_2);
+    rig.answers_wishes = true;
+    if is_mirror {
+        rig.copier.spare(CLIENT, PointId(2));
+    } else {
+        let mark = NewPoint { name: "p3.unfinished".into(), keeps_content: false, ..point(3) };
+        rig.command(Command::Create(NewPoint { origin: Origin::Received, ..mark })).unwrap();
+    }
+    rig.begin_write(0..24 * CHUNK, 3);
+    rig.run();
+    rig.command(Command::RefuseRoom(WISH)).unwrap();
+    assert_eq!((rig.wishes.last(), evicted(&rig)), (Some(&FOR_TRANSFER), vec![]));
+    rig
+}
+
+fn let_grow(rig: &mut Rig) {
+    rig.disk.store = Some(Store { id: 7, size: 4 << 20 });
+    rig.wait(Duration::from_secs(1));
+    rig.run();
+}
+
+#[test]
+fn p31_a_transfer_waits_for_room_beyond_the_limit_and_evicts_nothing() {
+    for (is_mirror, has_store_2) in [(true, true), (true, false), (false, true)] {
+        let mut rig = transferring(is_mirror, has_store_2);
+        rig.wait(Duration::from_secs(600));
+        rig.run();
+        let_grow(&mut rig);
+        assert_eq!((rig.live()[0], rig.read(1, 0..1), evicted(&rig)), (3, Ok(vec![1]), vec![]));
+    }
+}
+
+#[test]
+fn a_pass_fails_while_growth_is_postponed_and_evicts_only_when_it_is_refused() {
+    let mut rig = transferring(true, true);
+    rig.command(Command::PostponeRoom(FOR_TRANSFER)).unwrap();
+    assert_eq!((rig.replies.values().last(), evicted(&rig)), (Some(&Err(ClientError::NoSpace)), vec![]));
+    let mut rig = transferring(true, true);
+    rig.command(Command::RefuseRoom(FOR_TRANSFER)).unwrap();
+    assert_eq!((rig.live()[0], evicted(&rig)), (3, vec!["p1"]));
+}
+
+#[test]
+fn a_write_whose_connection_has_ended_evicts_nothing() {
+    let mut rig = waiting_for_room();
+    rig.close(CLIENT);
+    rig.command(Command::RefuseRoom(WISH)).unwrap();
+    assert_eq!((rig.live()[0], evicted(&rig)), (3, vec![]));
+}
+
+#[test]
+fn a_rollback_waits_for_the_answer_and_outlasts_a_failure_that_passes() {
+    for passes in [true, false] {
+        let mut rig = with_two_snapshots();
+        rig.create(3);
+        rig.copier.offer_store_2(|| true);
+        rig.answers_wishes = true;
+        rig.command(Command::Rollback(PointId(1))).unwrap();
+        rig.wait(Duration::from_secs(60));
+        rig.command(Command::PostponeRoom(WISH)).unwrap();
+        rig.wait(Duration::from_secs(1));
+        assert_eq!((rig.wishes.len(), evicted(&rig)), (2, vec![]));
+        if passes {
+            let_grow(&mut rig);
+        } else {
+            rig.wait(POSTPONED_TIMEOUT);
+            rig.command(Command::PostponeRoom(WISH)).unwrap();
+        }
+        assert_eq!((rig.live()[0], evicted(&rig).is_empty()), (1, passes));
+    }
 }

@@ -1,6 +1,7 @@
 //! Zeroes take next to no room, and a trim costs no snapshot.
 
-use blkrepl_core::replica::ClientOp;
+use blkrepl_core::replica::{ClientError, ClientOp};
+use blkrepl_core::types::Store;
 
 use super::rig::{CHUNK, Got, Rig, point};
 use crate::layout::BLOCK;
@@ -76,7 +77,7 @@ fn p28_a_stretch_serves_no_snapshot_that_is_cut_while_it_is_found() {
 }
 
 #[test]
-fn p29_a_trim_is_left_out_unless_its_copies_leave_room() {
+fn p29_a_trim_fails_if_its_copies_leave_no_room_and_the_store_cannot_grow() {
     let mut rig = Rig::new(64, 2);
     rig.write(0..48 * CHUNK, 1);
     rig.create(1);
@@ -84,10 +85,43 @@ fn p29_a_trim_is_left_out_unless_its_copies_leave_room() {
     let trims =
         [0..64, 0..12, 12..24, 44..64].map(|chunks| rig.begin_trim(chunks.start * CHUNK..chunks.end * CHUNK));
     rig.run();
-    assert!(trims.iter().all(|trim| rig.replies[trim] == Ok(Got::Done)));
+    let errors = trims.map(|trim| rig.replies[&trim].clone().err());
+    assert_eq!(errors, [Some(ClientError::Io), None, Some(ClientError::Io), None]);
     let live: Vec<u8> = rig.live().into_iter().step_by(CHUNK as usize).collect();
     assert_eq!(live, [vec![0; 12], vec![1; 32], vec![0; 20]].concat());
     assert_eq!((slots(&mut rig), rig.read(1, 0..48 * CHUNK)), (16, Ok(vec![1; 48 * CHUNK as usize])));
     rig.write(0..64 * CHUNK, 0);
     assert_eq!((rig.live()[12 * CHUNK as usize], rig.notices.len()), (0, 1), "zeroes that are written count");
+}
+
+#[test]
+fn p29_a_trim_of_any_length_waits_until_the_store_has_grown_enough() {
+    const CHUNKS: u64 = 320;
+    let mut rig = Rig::of_version_2(CHUNKS, 2);
+    rig.answers_wishes = true;
+    rig.write(0..CHUNKS * CHUNK, 1);
+    rig.create(1);
+    let trim = rig.begin_trim(0..CHUNKS * CHUNK);
+    for mib in [4, 16] {
+        rig.run();
+        assert!(!rig.replies.contains_key(&trim));
+        assert_eq!(rig.wishes.last().map(|wish| wish.size), rig.disk.store.map(|store| store.size));
+        rig.disk.store = Some(Store { id: 7, size: mib << 20 });
+    }
+    rig.run();
+    let all = |value| vec![value; (CHUNKS * CHUNK) as usize];
+    assert_eq!((&rig.replies[&trim], rig.live()), (&Ok(Got::Done), all(0)));
+    assert_eq!(rig.read(1, 0..CHUNKS * CHUNK), Ok(all(1)));
+}
+
+#[test]
+fn a_trim_needs_no_room_for_zeroes_that_are_no_holes() {
+    let mut rig = Rig::new(64, 2);
+    rig.disk.is_dense = true;
+    rig.write(CHUNK..2 * CHUNK, 1);
+    rig.create(1);
+    let trim = rig.begin_trim(0..64 * CHUNK);
+    rig.run();
+    assert_eq!((&rig.replies[&trim], rig.live()), (&Ok(Got::Done), vec![0; 256]));
+    assert_eq!((slots(&mut rig), rig.read(1, 3..5)), (1, Ok(vec![0, 1])));
 }

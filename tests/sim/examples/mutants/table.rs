@@ -261,12 +261,12 @@ table! {
         "mirror::simulator::run::scenes::p27_a_position_is_void_if_the_source_lacks_the_point_of_its_pass"];
     P28: Test("a schedule on two chunks"), [
         "snapshots::tests::zeroes::p28_a_stretch_serves_no_snapshot_that_is_cut_while_it_is_found"];
-    P29: Test("the simulator's clients need their trims"), [
-        "snapshots::tests::zeroes::p29_a_trim_is_left_out_unless_its_copies_leave_room"];
-    P30: Test("the simulator lets any snapshot be evicted"), [
+    P29: Test("the simulator does not know which request an eviction is for"), [
+        "snapshots::tests::zeroes::p29_a_trim_fails_if_its_copies_leave_no_room_and_the_store_cannot_grow"];
+    P30: Test("the simulator's operator pins nothing"), [
         "snapshots::tests::room::p30_a_pinned_snapshot_is_evicted_last_and_stays_pinned",
         "snapshots::tests::room::p30_the_state_before_an_unfinished_receive_counts_as_pinned"];
-    P31: Test("the simulator lets any snapshot be evicted"), [
+    P31: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::room::p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that"];
     P32: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P33: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
@@ -387,6 +387,8 @@ table! {
     DamageIsFinal: Test("the simulator excuses the loss of snapshots once a disk has given damaged blocks"), [
         "snapshots::tests::damage::p14_a_damaged_page_comes_from_a_member_that_has_it",
         "snapshots::tests::damage::p14_a_replica_that_is_away_is_waited_for_but_not_for_ever"];
+    TransferEvictsFirst: Test("the simulator has no mirror, and receives no stream"), [
+        "snapshots::tests::room::p31_a_transfer_waits_for_room_beyond_the_limit_and_evicts_nothing"];
 }
 
 #[cfg(test)]

@@ -10,9 +10,10 @@ use blkrepl_core::types::{BlockRange, NodeId, STORE_START};
 use blkrepl_snapshots::{Answer, ChangeSet, Command, NewPoint, Notice, PointId, PointKind, SnapshotError};
 
 use super::book::{ABSENT, BOOKMARK, EVICTED, SNAPSHOT, State, named, uncovered};
-use super::drive::{Asked, Reader};
+use super::drive::{Asked, Reader, is_trim, may_have_version_1};
 use crate::clock::Time;
 use crate::content::{BLOCK, ROT, SECTOR, SECTORS, at, differ};
+use crate::history::OpKind;
 use crate::outcome::Invariant;
 use crate::world::{Event, World};
 
@@ -215,16 +216,37 @@ impl World {
         }
     }
 
+    /// True unless the node's copier could have asked for a larger store, and has not [P31].
+    fn has_tried_to_grow(&self, id: NodeId) -> bool {
+        let n = self.node_ref(id);
+        let store = n.replica.as_ref().and_then(|replica| replica.served()?.store);
+        n.driver.has_wished || store.is_some_and(may_have_version_1)
+    }
+
+    /// True of a trim whose copies may have found no room [P29].
+    pub(crate) fn may_fail_as_trim(&self, id: NodeId, op: usize) -> bool {
+        self.history.op(op).kind == OpKind::Zero && is_trim(op) && self.has_tried_to_grow(id)
+    }
+
     pub(super) fn check_notice(&mut self, id: NodeId, notice: &Notice) {
         match notice {
             Notice::Evicted(name) => {
                 self.stats.saw("snapshot evicted");
                 let is_current = self.store_served(id).is_some();
+                if is_current && !self.has_tried_to_grow(id) {
+                    self.broke(
+                        Invariant::PointsStay,
+                        format!("{id} evicts point {name} without asking for room"),
+                    );
+                }
                 let fates = &mut self.snapshots.book.point(named(name)).fates;
                 *fates = if is_current { *fates & !SNAPSHOT | EVICTED } else { *fates };
             }
             Notice::Damaged(_) => self.stats.saw("damaged store found"),
-            Notice::WantsRoom(wish) => self.node(id).driver.wish = Some(*wish),
+            Notice::WantsRoom(wish) => {
+                self.node(id).driver.wish = Some(*wish);
+                self.node(id).driver.has_wished = true;
+            }
             Notice::GivenUp => {}
             Notice::RolledBack { unreadable_bytes, .. } => {
                 if *unreadable_bytes > 0 && !self.snapshots.has_gaps && self.store_served(id).is_some() {

@@ -7,7 +7,7 @@ use std::fmt;
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Replica, ReplyData,
 };
-use blkrepl_core::types::{Nanos, NodeId};
+use blkrepl_core::types::{Nanos, NodeId, Store};
 use blkrepl_core::wire::{BufId, Payload};
 use blkrepl_snapshots::{Command, Copier, Memory, Output, PointId, Ticket};
 
@@ -31,6 +31,8 @@ pub(crate) struct Driver {
     pub(super) listed_in: u64,
     /// The copier's wish for a larger store, until it is answered.
     pub(super) wish: Option<blkrepl_snapshots::RoomWish>,
+    /// The copier has wished for a larger store.
+    pub(super) has_wished: bool,
     /// The disk has refused to make or to write a store.
     pub(crate) store_failed: bool,
 }
@@ -64,6 +66,16 @@ impl fmt::Debug for Driver {
     }
 }
 
+/// Every second request for zeroes is a trim.
+pub(super) fn is_trim(op: usize) -> bool {
+    op.is_multiple_of(2)
+}
+
+/// Some stores stay at version 1, and do not grow by themselves.
+pub(super) fn may_have_version_1(store: Store) -> bool {
+    store.id.is_multiple_of(4)
+}
+
 /// A node's buffers, as the copier sees them.
 struct Buffers<'a>(&'a mut Node, &'a mut Pages);
 
@@ -94,7 +106,18 @@ impl World {
 
     /// Gives a client's input to the copier, which passes it on to the core.
     pub(crate) fn give_client(&mut self, id: NodeId, now: Nanos, input: ClientInput) {
-        self.call_copier(id, |copier, replica, memory| copier.handle_client(now, input, replica, memory));
+        let trim = match input {
+            ClientInput::Request(request)
+                if request.op == ClientOp::Zero && is_trim(at(request.cookie.0)) =>
+            {
+                Some(request)
+            }
+            _ => None,
+        };
+        self.call_copier(id, |copier, replica, memory| match trim {
+            Some(request) => copier.handle_trim(now, request, replica, memory),
+            None => copier.handle_client(now, input, replica, memory),
+        });
     }
 
     /// The core answers a request of the copier.
@@ -176,9 +199,11 @@ impl World {
         self.note_state(id);
         let now = self.reads_time(id);
         self.call_copier(id, |copier, replica, memory| {
-            // Some stores stay at version 1.
             copier.offer_store_2(|| {
-                replica.served().and_then(|served| served.store).is_some_and(|s| s.id % 4 > 0)
+                replica
+                    .served()
+                    .and_then(|served| served.store)
+                    .is_some_and(|store| !may_have_version_1(store))
             });
             copier.pump(now, replica, memory);
         });
@@ -196,6 +221,9 @@ impl World {
 
     fn perform_for_copier(&mut self, id: NodeId, output: Output) {
         match output {
+            Output::Reply { conn, cookie, result } if self.node_ref(id).clients.contains_key(&conn) => {
+                self.answer_leaves(id, conn, cookie, result);
+            }
             Output::Reply { conn, result, .. } => {
                 if let Some(reader) = self.node_ref(id).driver.readers.get(&conn).copied() {
                     self.check_read(id, reader, &result);

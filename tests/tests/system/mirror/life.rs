@@ -230,3 +230,30 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
         FAR.kill(fleet)
     });
 }
+
+/// The space of `db` has a limit, and that of `wal` has none.
+#[test]
+fn a_pass_that_outgrows_the_snapshot_space_evicts_none_of_the_standbys_snapshots() {
+    with_sites("mirror_history", [NEAR, FAR], 12 * MIB, |fleet| {
+        let mut model = Model::blank(12 * MIB);
+        for volume in VOLUMES {
+            FAR.must(fleet, &format!("volume create {volume} --size 12MiB"))?;
+            FAR.must(fleet, &format!("volume set {volume} --snapshot-space 8MiB"))?;
+        }
+        FAR.must(fleet, "volume set wal --snapshot-limit none")?;
+        model.fill(fleet, NEAR, 12 * MIB)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "--reuse")?;
+        let mut kept = Vec::new();
+        for name in ["@monday", "@tuesday"] {
+            FAR.wait_caught_up(fleet)?;
+            FAR.must(fleet, &format!("snapshot create db,wal{name}"))?;
+            kept.push((name, model.clone()));
+            model.touch(fleet, NEAR, 8)?;
+        }
+        NEAR.must(fleet, "mirror pause shop")?;
+        model.fill(fleet, NEAR, 12 * MIB)?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        model.check_arrives(fleet, FAR)?;
+        kept.iter().try_for_each(|(name, content)| content.check(fleet, FAR, name))
+    });
+}

@@ -30,7 +30,9 @@ fn snapshots_outlive_zeroes_and_trims_and_their_space_grows_before_one_is_evicte
 
         says(cluster, "n1", "snapshot create vol0@b", &[])?;
         let b = image.clone();
-        connect_any(&live, FAILOVER_LIMIT)?.call(&Request::Trim { offset: 0, len: SIZE as u32 })?;
+        let trim =
+            || connect_any(&live, FAILOVER_LIMIT)?.call(&Request::Trim { offset: 0, len: SIZE as u32 });
+        ensure!(trim().is_err(), "a trim has succeeded without room for its content");
         has("b", &b)?;
         ensure!(space()? == 8, "the space has grown beyond its limit");
 
@@ -46,6 +48,13 @@ fn snapshots_outlive_zeroes_and_trims_and_their_space_grows_before_one_is_evicte
         says(cluster, "n1", "move vol0 --to n2", &[])?;
         says(cluster, "n1", "snapshot list", &["snapshot,pinned"])?;
         has("b", &b)?;
-        check(&live, &image)
+        check(&live, &image)?;
+
+        says(cluster, "n1", "volume set vol0 --snapshot-limit none", &[])?;
+        says(cluster, "n1", "snapshot create vol0@c", &[])?;
+        trim()?;
+        check(&live, &vec![0; SIZE])?;
+        ensure!(points(cluster, "n2", "vol0")? == ["a:evicted", "b:snapshot", "c:snapshot"]);
+        has("c", &image)
     });
 }

@@ -338,8 +338,7 @@ impl Site for NodeSite {
         self.run(|ops, volumes| async move {
             let volume = &volumes[volume];
             let old = volume.geometry.store_size();
-            // With so much, the recovery point can keep the whole volume.
-            let most = volume.geometry.size() + volume.geometry.size() / 4 + (16 << 20);
+            let most = snapshot_space::whole_size(volume);
             let mut refusal = Refusal::failed(format!("its snapshot space has {} already", bytes(old)));
             for size in [2 * old, old + old / 4].map(|size| size.min(most).next_multiple_of(1 << 20)) {
                 let step = || async {

@@ -152,6 +152,12 @@ fn usual_size(size: u64) -> u64 {
     (size / 50).max(whole.min(USUAL_SIZE_MIN)).next_multiple_of(STORE_UNIT)
 }
 
+/// The snapshot space in which one snapshot can keep the whole volume.
+pub(crate) fn whole_size(record: &VolumeRecord) -> u64 {
+    let size = record.geometry.size();
+    (size + size / 4 + 2 * STORE_SIZE_MIN).next_multiple_of(STORE_UNIT)
+}
+
 /// For the result of a resize: a sentence, with a full stop before it, if the snapshot space is under half the usual.
 pub(super) fn remark_if_small(name: &str, geometry: &Geometry) -> String {
     let usual = usual_size(geometry.size());

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::SnapshotLimit;
 use blkrepl_api::size::bytes;
-use blkrepl_api::{Done, Refusal};
+use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
 use blkrepl_core::types::{STORE_UNIT, VolumeId};
 use blkrepl_host::task;
-use blkrepl_snapshots::{Command, RoomWish, STORE_SIZE_MIN};
+use blkrepl_snapshots::{Command, RoomNeed, RoomWish, STORE_SIZE_MIN};
 
 use super::reports::Reports;
-use super::{changed, prepare_or_cancel, size_of};
+use super::{changed, prepare_or_cancel, size_of, whole_size};
 use crate::cluster::calls::payload::SpaceStep;
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::NewEvent;
@@ -22,7 +22,7 @@ use crate::lock;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
-/// How long the replicas may prepare. Writes wait so long only for a pinned snapshot.
+/// How long the replicas may prepare. The writes of ordinary clients do not wait so long.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a failure is taken for one that passes, as when a member has just died.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,7 +44,7 @@ pub(crate) async fn grow_on_wish(ops: Arc<Operations>) {
 async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId, wish: RoomWish) {
     // Writes do not wait again for a failure that has lasted before.
     let (begun, may_pass) = (Instant::now(), !lock(&failures).remove(&volume));
-    loop {
+    let command = loop {
         let state = ops.state();
         let Some(record) = state.volumes.get(&volume).filter(|record| size_of(record) == wish.size) else {
             return;
@@ -55,22 +55,35 @@ async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId,
             Err(_) if is_primary && may_pass && begun.elapsed() < FAILURE_TIMEOUT => {
                 tokio::time::sleep(RETRY_INTERVAL).await
             }
-            Ok(_) => break,
+            Ok(true) => break Command::PostponeRoom(wish),
+            Ok(false) => break Command::RefuseRoom(wish),
             Err(why) => {
                 tracing::warn!(volume = record.name, "the snapshot space cannot grow: {why}");
                 lock(&failures).insert(volume);
-                break;
+                let is_full = why.kind == RefusalKind::NoRoom;
+                break if is_full { Command::RefuseRoom(wish) } else { Command::PostponeRoom(wish) };
             }
         }
-    }
+    };
     if let Some(handle) = ops.volumes.handle(volume) {
-        handle.snapshots(Command::RefuseRoom(wish), drop);
+        handle.snapshots(command, drop);
+    }
+}
+
+/// The size up to which the space of a volume grows for `need`, where the disks have room.
+fn limit(record: &VolumeRecord, level: Level, need: RoomNeed) -> u64 {
+    // At an older level the size that an operator has chosen is the limit.
+    let limit = if level < Level::STORE_2 { 0 } else { record.store_limit.unwrap_or(u64::MAX) };
+    match need {
+        RoomNeed::Writes => limit,
+        RoomNeed::Transfer => limit.max(whole_size(record)),
+        RoomNeed::Pin => u64::MAX,
     }
 }
 
 /// Takes a step towards a larger space. False if the limit or the free room allows none.
 async fn step(ops: &Arc<Operations>, record: &VolumeRecord, wish: RoomWish) -> Result<bool, Refusal> {
-    let limit = record.store_limit.filter(|_| !wish.is_for_pin).unwrap_or(u64::MAX);
+    let limit = limit(record, ops.state().level, wish.need);
     if limit <= wish.size {
         return Ok(false);
     }
@@ -78,8 +91,8 @@ async fn step(ops: &Arc<Operations>, record: &VolumeRecord, wish: RoomWish) -> R
     let looked = Reports::gather(ops, record, &nodes, SpaceStep::Look).await.without_unfit();
     // A reservation that is under way keeps its size.
     let size = looked.pending().max();
-    let size =
-        size.unwrap_or_else(|| next_size(wish.size).min(limit).min(looked.affordable(wish.is_for_pin)));
+    let affordable = looked.affordable(wish.need == RoomNeed::Pin);
+    let size = size.unwrap_or_else(|| next_size(wish.size).min(limit).min(affordable));
     if size <= wish.size {
         return looked.check(0, false).map(|()| false);
     }
@@ -148,6 +161,20 @@ pub(crate) async fn set_limit(ops: &Arc<Operations>, request: &SnapshotLimit) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::fixture::record;
+
+    #[test]
+    fn a_transfer_passes_the_limit_only_as_far_as_its_last_whole_state_could() {
+        let limits = |store_limit, level| {
+            let record = VolumeRecord { store_limit, ..record() };
+            [RoomNeed::Writes, RoomNeed::Transfer, RoomNeed::Pin].map(|need| limit(&record, level, need))
+        };
+        let whole = whole_size(&record());
+        assert_eq!(limits(None, Level::STORE_2), [u64::MAX; 3]);
+        assert_eq!(limits(Some(STORE_SIZE_MIN), Level::STORE_2), [STORE_SIZE_MIN, whole, u64::MAX]);
+        assert_eq!(limits(Some(2 * whole), Level::STORE_2), [2 * whole, 2 * whole, u64::MAX]);
+        assert_eq!(limits(None, Level::SNAPSHOTS)[..2], [0, whole]);
+    }
 
     #[test]
     fn a_small_space_grows_by_half_and_a_large_one_by_a_sixteenth() {
