@@ -306,8 +306,10 @@ mutations! {
     KeptDataTrusted = "kept-data-trusted",
     /// P3: a new copier takes the slot of a provisional entry for written (`judge`).
     ProvisionalEntryTrusted = "provisional-entry-trusted",
-    /// A new copier takes damage in its own store for the loss of all replicas (`try_elsewhere`).
+    /// A new copier takes damage in its own store for the loss of all replicas (`others`).
     DamageIsFinal = "damage-is-final",
+    /// P14: a new primary copies its store to other replicas before its copier has read it (`holds_resyncs`).
+    DamageSpreads = "damage-spreads",
     /// P31: a transfer evicts the older snapshots at the limit, beyond which the store grows afterwards (`need`).
     TransferEvictsFirst = "transfer-evicts-first",
 }

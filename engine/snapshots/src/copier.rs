@@ -142,6 +142,14 @@ impl Copier {
         }
     }
 
+    /// True if the reply to this request may have content that the core has not checked, because the copier checks it.
+    #[must_use]
+    pub fn checks_itself(&self, conn: ConnId, cookie: Cookie) -> bool {
+        // The replies to a session that has ended are dropped.
+        let is_checked = |session: &Session| session.conn != conn || session.inspects(cookie);
+        Self::owns(conn) && self.session.as_ref().is_none_or(|(_, session)| is_checked(session))
+    }
+
     /// True if the driver need not call [`Self::pump`], because the volume has no store here and nothing is left to do.
     #[must_use]
     pub fn rests(&self, engine: &dyn Engine) -> bool {

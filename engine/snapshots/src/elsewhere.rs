@@ -1,65 +1,62 @@
-//! Looks on the other replicas for what a new copier has found damaged in its own store [P14].
+//! Looks further for what this replica cannot supply, before a snapshot is given up for it [P14].
 //!
-//! Without checksums, only the copier can tell that a block is damaged, so it has the core fetch the block from one
-//! member after the other. With checksums, the core has asked all connected replicas before it returns an error, so
-//! only a replica that is away can still help.
+//! Another replica may have a good copy, a replica that is away may come back, and an error of the disk may pass. The
+//! clients' writes wait meanwhile, so the search has a time limit.
 
 use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
-use blkrepl_core::types::{ByteRange, Nanos};
+use blkrepl_core::replica::Holder;
 
-use crate::state::{Action, Reply};
-use crate::tasks::Shared;
+use crate::repeats::REPEAT_TIMEOUT;
+use crate::state::{Action, Others, Reply};
+use crate::tasks::{Asked, Shared};
 
-/// How long a new copier waits for replicas that are away, in all. The clients' writes wait meanwhile.
+/// How long a new copier waits for replicas that are away, in all.
 pub(crate) const AWAY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time between two reads during that wait.
+/// The time between two reads during a wait.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The search for one damaged part of the store.
-#[derive(Debug)]
-pub(crate) struct Search {
-    /// The number of members that have been tried.
-    tried: usize,
-    /// A replica was away at the last look, so it may have come back after the last read.
-    was_one_away: bool,
-    until: Nanos,
-}
-
-impl Search {
-    /// A search that waits for no replica after the time `until`.
-    pub(crate) fn new(until: Nanos) -> Self {
-        Self { tried: 0, was_one_away: true, until }
-    }
-}
+/// After a wait in vain, the writes are not held up again for so long.
+const REST_TIME: Duration = Duration::from_secs(300);
 
 impl Shared {
-    /// Called when `ranges` were read as damaged, or `is_unreadable`. True if it is worth reading them again.
-    pub(crate) async fn try_elsewhere(
-        &self,
-        search: &mut Search,
-        ranges: &[ByteRange],
-        is_unreadable: bool,
-    ) -> bool {
-        if mutated(Mutation::DamageIsFinal) {
-            return false;
+    /// The other replicas as they are now. A replica that comes back later counts as away, and so gets another look.
+    pub(crate) async fn others(&self) -> Others {
+        match self.reply(self.act(Action::ListOthers)).await {
+            Ok(Reply::Others(others)) if !mutated(Mutation::DamageIsFinal) => others,
+            _ => Others::default(),
         }
-        let (mut has_member, mut is_away) = (false, false);
-        for bytes in ranges {
-            let asked = self.act(|cookie| Action::Refetch(cookie, *bytes, search.tried));
-            if let Ok(Reply::Others { members, is_one_away }) = self.reply(asked).await {
-                (has_member, is_away) = (search.tried < members, is_one_away);
-            }
+    }
+
+    /// Begins to read what one replica has. Without a `holder` it is an ordinary read, which the core checks.
+    pub(crate) fn ask_copy(&self, holder: Option<Holder>, offset: u64, len: u64) -> Asked {
+        self.act(|cookie| Action::ReadCopy { cookie, holder, offset, len })
+    }
+
+    pub(crate) async fn read_copy(&self, holder: Option<Holder>, offset: u64, len: u64) -> Option<Vec<u8>> {
+        self.bytes(self.ask_copy(holder, offset, len)).await
+    }
+
+    /// Called when a new copier has found no good copy. Pauses, and returns true, if another look may find one.
+    pub(crate) async fn look_again(&self, others: &Others, has_read_failed: bool) -> bool {
+        if others.is_one_away {
+            self.pause_within(AWAY_TIMEOUT).await
+        } else {
+            has_read_failed && self.pause_within(REPEAT_TIMEOUT).await
         }
-        if has_member {
-            search.tried += 1;
-            return true;
+    }
+
+    /// Pauses, unless the present wait has lasted for `timeout`. True if it has paused.
+    pub(crate) async fn pause_within(&self, timeout: Duration) -> bool {
+        let now = self.now();
+        let began = self.with(|state| {
+            state.searching_since.take_if(|began| now.since(*began) >= REST_TIME);
+            *state.searching_since.get_or_insert(now)
+        });
+        let may_wait = now.since(began) < timeout && !mutated(Mutation::DamageIsFinal);
+        if may_wait {
+            self.until_or(now.after(RETRY_INTERVAL), |_| None::<()>).await;
         }
-        let may_return = is_unreadable && self.now() < search.until;
-        if may_return && is_away {
-            self.until_or(self.now().after(RETRY_INTERVAL), |_| None::<()>).await;
-        }
-        may_return && (std::mem::replace(&mut search.was_one_away, is_away) || is_away)
+        may_wait
     }
 }

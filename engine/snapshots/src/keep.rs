@@ -8,11 +8,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use blkrepl_core::replica::ClientOp;
+use blkrepl_core::types::BlockRange;
 use blkrepl_core::wire::Run;
 use blkrepl_core::zeroes::is_zero;
 
 use crate::interface::PointId;
-use crate::layout::BLOCK_ENTRIES;
+use crate::layout::{BLOCK, BLOCK_ENTRIES};
+use crate::repeats::REPEAT_TIMEOUT;
 use crate::room::wish_early;
 use crate::state::{Action, Loaded, State, Work};
 use crate::table::{ContentHash, Kind};
@@ -196,15 +198,36 @@ impl Shared {
         }
     }
 
+    /// Reads one chunk whose read has failed. The write would destroy it, so this waits for an error that may pass, and
+    /// for a replica that is away [P14].
+    async fn read_again(&self, offset: u64, len: u64) -> Option<Vec<u8>> {
+        let blocks = BlockRange::between(offset / BLOCK, (offset + len) / BLOCK);
+        let mut has_waited = false;
+        loop {
+            let others = self.others().await;
+            if let Some(bytes) = self.read(offset, len).await {
+                if has_waited {
+                    self.with(|state| state.searching_since = None);
+                }
+                return Some(bytes);
+            }
+            let is_known_bad = self.with(|state| state.bad.iter().any(|bad| bad.overlaps(&blocks)));
+            if is_known_bad && !others.is_one_away || !self.pause_within(REPEAT_TIMEOUT).await {
+                return None;
+            }
+            has_waited = true;
+        }
+    }
+
     /// Reads ranges of chunks. A range that cannot be read is read chunk by chunk; `None` stands for one bad chunk.
     async fn read_old(&self, ranges: Vec<(u64, u64)>, chunk_len: u64) -> Vec<(u64, Option<Vec<u8>>)> {
         let asked: Vec<_> = ranges.iter().map(|(offset, len)| self.ask(*offset, Work::Read(*len))).collect();
         let mut pieces = Vec::new();
         for ((offset, len), asked) in ranges.into_iter().zip(asked) {
             match self.bytes(asked).await {
-                None if len > chunk_len => {
+                None => {
                     for at in (offset..offset + len).step_by(chunk_len as usize) {
-                        pieces.push((at, self.read(at, chunk_len.min(offset + len - at)).await));
+                        pieces.push((at, self.read_again(at, chunk_len.min(offset + len - at)).await));
                     }
                 }
                 bytes => pieces.push((offset, bytes)),

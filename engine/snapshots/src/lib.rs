@@ -6,8 +6,8 @@
 //! docs/internals/snapshots.md has the format, and the rules that tags such as [P3] refer to.
 //!
 //! ```text
-//! copier -> session -> load -> rollback -> points, read, keep, sets -> zeroes -> room -> store, elsewhere -> tasks
-//!        -> state -> waiting, repeats, table, catalog -> interface, layout, stretches -> change_set
+//! copier -> session -> load -> mend, rollback -> points, read, keep, sets -> zeroes -> room -> store, elsewhere
+//!        -> tasks -> state -> waiting, repeats, table, catalog -> interface, layout, stretches -> change_set
 //! ```
 //!
 //! | module | concern |
@@ -19,7 +19,8 @@
 //! | `room` | makes room in a store that is nearly full |
 //! | `sets`, `store` | steps that the tasks share: change sets, slots and the catalog |
 //! | `repeats` | repeats the writes to the store that fail |
-//! | `elsewhere` | looks on the other replicas for what is damaged here |
+//! | `mend` | puts a good catalog and table together from the copies of the replicas |
+//! | `elsewhere` | reads the copy of one replica, and waits for one that is away |
 //! | `tasks`, `state` | how a task waits, and what the tasks share |
 //! | `waiting`, `table`, `stretches`, `catalog`, `layout`, `change_set` | data structures, and their bytes |
 
@@ -33,6 +34,7 @@ mod interface;
 mod keep;
 mod layout;
 mod load;
+mod mend;
 mod points;
 mod read;
 mod repeats;

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use blkrepl_core::replica::{
-    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Replica, ReplyData, Served,
+    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Holder, Replica, ReplyData, Served,
+    StoreHold,
 };
-use blkrepl_core::types::{BlockRange, ByteRange, Nanos, STORE_OFFSET, Store};
+use blkrepl_core::types::{BlockRange, Nanos, NodeId, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 use blkrepl_core::zeroes::is_zero;
 
@@ -21,7 +22,7 @@ use crate::points::{TURN_TIMEOUT, cut_group};
 use crate::repeats::Write;
 use crate::room::note_refusal;
 use crate::sets::RUNS_PER_SLICE;
-use crate::state::{Action, Group, Loaded, Reply, State, View, Work, key_of};
+use crate::state::{Action, Group, Loaded, Others, Reply, State, View, Work, key_of};
 use crate::tasks::Shared;
 use crate::zeroes::next_surveys;
 
@@ -36,9 +37,10 @@ pub trait Engine {
     fn repairs(&self) -> u64;
     fn replace_changes(&mut self, now: Nanos, runs: &[Run]);
     fn bad_blocks(&self) -> Vec<BlockRange>;
-    fn other_members(&self) -> usize;
+    fn current_stores(&self) -> Vec<NodeId>;
     fn lacks_replica(&self) -> bool;
-    fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize);
+    fn inspect(&mut self, now: Nanos, request: ClientRequest, holder: Holder);
+    fn relax_store_hold(&mut self, now: Nanos, hold: StoreHold);
     fn give_up_store(&mut self, now: Nanos);
 }
 
@@ -67,14 +69,17 @@ impl Engine for Replica {
     fn bad_blocks(&self) -> Vec<BlockRange> {
         Self::bad_blocks(self)
     }
-    fn other_members(&self) -> usize {
-        Self::other_members(self)
+    fn current_stores(&self) -> Vec<NodeId> {
+        Self::current_stores(self)
     }
     fn lacks_replica(&self) -> bool {
         Self::lacks_replica(self)
     }
-    fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize) {
-        Self::refetch(self, now, bytes, nth);
+    fn inspect(&mut self, now: Nanos, request: ClientRequest, holder: Holder) {
+        Self::inspect(self, now, request, holder);
+    }
+    fn relax_store_hold(&mut self, now: Nanos, hold: StoreHold) {
+        Self::relax_store_hold(self, now, hold);
     }
     fn give_up_store(&mut self, now: Nanos) {
         Self::give_up_store(self, now);
@@ -171,6 +176,7 @@ impl Session {
         });
         let mut state = self.shared.borrow();
         let now = state.view.now;
+        state.inspections.remove(&cookie);
         if !state.repeats.answered(cookie, reply.is_err(), now) {
             state.replies.insert(cookie, reply);
         }
@@ -190,6 +196,10 @@ impl Session {
     pub(crate) fn inventory(&self) -> Option<Arc<Inventory>> {
         let mut state = self.shared.borrow();
         state.is_listable().then(|| state.inventory())
+    }
+
+    pub(crate) fn inspects(&self, cookie: Cookie) -> bool {
+        self.shared.borrow().inspections.contains(&cookie)
     }
 
     pub(crate) fn has_news(&self) -> bool {
@@ -307,11 +317,22 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
             state.replies.insert(cookie, Ok(Reply::Runs(host.engine.changes(from, RUNS_PER_SLICE))));
         }
         Action::ReplaceChanges(runs) => host.engine.replace_changes(host.now, &runs),
-        Action::Refetch(cookie, bytes, nth) => {
-            let (members, is_one_away) = (host.engine.other_members(), host.engine.lacks_replica());
-            host.engine.refetch(host.now, bytes, nth);
-            state.replies.insert(cookie, Ok(Reply::Others { members, is_one_away }));
+        Action::ListOthers(cookie) => {
+            let others =
+                Others { nodes: host.engine.current_stores(), is_one_away: host.engine.lacks_replica() };
+            state.replies.insert(cookie, Ok(Reply::Others(others)));
         }
+        Action::ReadCopy { cookie, holder, offset, len } => {
+            let request =
+                ClientRequest { conn: state.conn, cookie, op: ClientOp::Read, offset, len, fua: false };
+            if let Some(holder) = holder {
+                state.inspections.insert(cookie);
+                host.engine.inspect(host.now, request, holder);
+            } else {
+                host.engine.handle_client(host.now, ClientInput::Request(request));
+            }
+        }
+        Action::RelaxHold(hold) => host.engine.relax_store_hold(host.now, hold),
         Action::GiveUp => host.engine.give_up_store(host.now),
         Action::Refuse => {
             let conns = Vec::from_iter(state.sparing.keys().copied());
@@ -335,7 +356,7 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
                     ReplyData::Read { buf, skip: 0, len: bytes.len() as u32, zero: is_zero(&bytes) }
                 }
                 Reply::Extents(extents) => ReplyData::Extents(extents),
-                Reply::Done | Reply::Runs(_) | Reply::Others { .. } => ReplyData::None,
+                Reply::Done | Reply::Runs(_) | Reply::Others(_) => ReplyData::None,
             });
             host.out.push_back(Output::Reply { conn, cookie, result });
         }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, ConnId, Cookie};
-use blkrepl_core::types::{BlockRange, ByteRange, Extent, Nanos, STORE_START, Store};
+use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, ConnId, Cookie, Holder, StoreHold};
+use blkrepl_core::types::{BlockRange, Extent, Nanos, NodeId, STORE_START, Store};
 use blkrepl_core::wire::Run;
 
 use crate::catalog::Catalog;
@@ -51,8 +51,15 @@ pub(crate) enum Action {
     /// Read a slice of the change map from this block on.
     ReadChanges(Cookie, u64),
     ReplaceChanges(Vec<Run>),
-    /// Take these bytes of the store from the other member with this number, if there is one.
-    Refetch(Cookie, ByteRange, usize),
+    ListOthers(Cookie),
+    /// Read the store as `holder` has it, or else in the ordinary way.
+    ReadCopy {
+        cookie: Cookie,
+        holder: Option<Holder>,
+        offset: u64,
+        len: u64,
+    },
+    RelaxHold(StoreHold),
     GiveUp,
     /// Fail the waiting writes of the connections that spare a snapshot.
     Refuse,
@@ -69,11 +76,16 @@ pub(crate) enum Reply {
     Bytes(Vec<u8>),
     Extents(Vec<Extent>),
     Runs(Vec<Run>),
-    /// How many other members there are, and whether a replica of the volume cannot be asked now.
-    Others {
-        members: usize,
-        is_one_away: bool,
-    },
+    Others(Others),
+}
+
+/// The other replicas of the volume.
+#[derive(Debug, Default)]
+pub(crate) struct Others {
+    /// Those whose stores are current.
+    pub(crate) nodes: Vec<NodeId>,
+    /// A replica cannot be asked now.
+    pub(crate) is_one_away: bool,
 }
 
 /// What the core said before the tasks were last run.
@@ -213,6 +225,10 @@ pub(crate) struct State {
     pub(crate) is_committing: bool,
     pub(crate) is_broken: bool,
     pub(crate) repeats: Repeats,
+    /// When the writes began to wait for a good copy of something.
+    pub(crate) searching_since: Option<Nanos>,
+    /// The reads of one replica's copy that are not answered yet.
+    pub(crate) inspections: BTreeSet<Cookie>,
     /// The last bad run, the bad blocks and the used slots when [`Self::may_have_free_bad`] last looked.
     mended: Option<(BlockRange, u64, u32)>,
     /// The bytes that the rollback has written, and has to write.
@@ -261,6 +277,8 @@ impl State {
             is_committing: false,
             is_broken: false,
             repeats: Repeats::default(),
+            searching_since: None,
+            inspections: BTreeSet::new(),
             mended: None,
             rolled_back: (0, 0),
             inventory: None,

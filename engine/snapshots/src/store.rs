@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::replica::StoreHold;
 
 use crate::catalog::Catalog;
 use crate::interface::{Notice, Output};
@@ -23,6 +24,7 @@ impl Shared {
     /// store stays and so does the volume's refusal of clients, because they would get half of the rollback [P8].
     pub(crate) async fn give_up<R>(&self) -> R {
         if !self.with(|state| std::mem::replace(&mut state.is_broken, true)) {
+            self.with(|state| state.actions.push_back(Action::RelaxHold(StoreHold::Nothing)));
             self.until(|state| state.catalog.rollback.is_none().then_some(())).await;
             self.with(|state| {
                 state.actions.extend([Action::GiveUp, Action::Output(Output::Notice(Notice::GivenUp))])

@@ -374,6 +374,23 @@ pub(crate) fn is_intact(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> bool {
         || bytes[..4] == MAGIC && bytes[4..8] == checksum(bytes, page, store).to_le_bytes()
 }
 
+/// Makes a damaged page intact if one flipped bit is all that is wrong with it. Two intact pages differ in at least
+/// four bits, because of their checksums, so no other page is as near.
+pub(crate) fn correct_bit(bytes: &mut [u8; PAGE_LEN], page: u32, store: u64) {
+    let head = u32::from_le_bytes(bytes.as_chunks().0[0]);
+    let is_near = [0, u32::from_le_bytes(MAGIC)].iter().any(|right| (head ^ right).count_ones() <= 1);
+    if !is_near || is_intact(bytes, page, store) {
+        return;
+    }
+    for bit in 0..PAGE_LEN * 8 {
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        if is_intact(bytes, page, store) {
+            return;
+        }
+        bytes[bit / 8] ^= 1 << (bit % 8);
+    }
+}
+
 /// The entries of the table's page with the number `page`; none if it was never written, and `None` if it is damaged.
 #[must_use]
 pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<StoredEntry>> {

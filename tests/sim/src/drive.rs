@@ -96,7 +96,9 @@ impl World {
     }
 
     fn perform(&mut self, id: NodeId, output: Output) {
-        if let Output::Reply { result: Ok(ReplyData::Read { buf, .. }), .. } = &output {
+        if let Output::Reply { conn, cookie, result: Ok(ReplyData::Read { buf, .. }) } = &output
+            && !self.node_ref(id).driver.checks_itself(*conn, *cookie)
+        {
             self.check_served(id, *buf);
         }
         match output {

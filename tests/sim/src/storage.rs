@@ -165,14 +165,13 @@ impl World {
             DiskOp::Read { blocks, digest } => {
                 let n = self.node(id);
                 if !n.disk.is_readable(*blocks) {
+                    self.disk_withholds(id, *blocks);
                     return Err(DiskErrorKind::Io);
                 }
                 let tags = Tags::new(n.disk.read(*blocks));
                 let all_zero = tags.iter().all(|t| *t == 0);
                 let hashes = if *digest == Digest::Hashes { hashes(&tags) } else { Vec::new() };
-                if !self.options.checksums || tags.iter().any(|tag| self.checksums.excuses(*tag)) {
-                    self.disk_gives(*blocks, &tags);
-                }
+                self.disk_gives(id, *blocks, &tags);
                 let payload = self.node(id).new_buf(tags);
                 Ok(DiskResult::Read { payload, all_zero, hashes })
             }

@@ -205,6 +205,57 @@ fn a_flipped_bit(fleet: &Fleet) -> Result<()> {
     has_snapshot(fleet, "n2")
 }
 
+/// The secondary's table is damaged, and the primary dies. One volume has checksums, and the other has none.
+#[test]
+fn snapshots_outlive_damage_on_the_secondary_while_the_primary_is_away() {
+    const VOLUMES: [(&str, &str); 2] = [("db", "off"), ("wal", "on")];
+    with_fleet("snapshot_damage", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        fleet.join("n2", "n1", &[])?;
+        fleet.join("n3", "n1", &["--witness"])?;
+        fleet.wait_whole("n1")?;
+        for (volume, checksums) in VOLUMES {
+            let create =
+                format!("volume create {volume} --size 4MiB --sharing shared --checksums {checksums}");
+            wait_for("a volume", FAILOVER_LIMIT, || must(fleet, &create))?;
+            wait_for("a move", SYNC_LIMIT, || must(fleet, &format!("move {volume} --to n1")))?;
+        }
+        for (volume, _) in VOLUMES {
+            let mut client = connect_any(&fleet.targets_of(volume, &["n1"]), FAILOVER_LIMIT)?;
+            client.write(0, &vec![1; 1 << 20])?;
+            wait_for("the feature level", FAILOVER_LIMIT, || {
+                must(fleet, &format!("snapshot create {volume}@one"))
+            })?;
+            client.write(0, &vec![2; 1 << 20])?;
+        }
+        for (volume, _) in VOLUMES {
+            let file =
+                OpenOptions::new().write(true).open(fleet.home("n2").join(format!("{volume}.store")))?;
+            // A used page, and two pages that were never written. A single bit is corrected without the other replica.
+            for (at, bytes) in [(40, &[0x77; 8][..]), (4096, &[0x77; 8]), (8192 + 100, &[1])] {
+                file.write_all_at(bytes, HEADER + MIB / 2 + at)?;
+            }
+            file.sync_all()?;
+        }
+        fleet.end("n1", Signal::KILL)?;
+        // Reads of the volume do not wait for the table.
+        for (volume, _) in VOLUMES {
+            connect_any(&fleet.targets_of(volume, &["n2"]), FAILOVER_LIMIT)?.read(0, 4096)?;
+        }
+        fleet.serve("n1")?;
+        for node in ["n2", "n1"] {
+            for (volume, _) in VOLUMES {
+                wait_for("a move", SYNC_LIMIT, || must(fleet, &format!("move {volume} --to {node}")))?;
+                let snapshot = fleet.targets_of(&format!("{volume}@one"), &[node]);
+                let read = connect_any(&snapshot, FAILOVER_LIMIT)?.read(0, 1 << 20)?;
+                ensure!(read.iter().all(|byte| *byte == 1), "{volume}@one has changed on {node}");
+            }
+        }
+        Ok(())
+    });
+}
+
 fn verifying(fleet: &Fleet) -> Result<()> {
     says(fleet, "volume verify db", &["4 MiB and 16 MiB of snapshot space", "no difference"])?;
     let file = OpenOptions::new().write(true).open(store(fleet, "n2"))?;

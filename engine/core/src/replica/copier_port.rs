@@ -4,7 +4,9 @@
 //! [`STORE_OFFSET`](crate::types::STORE_OFFSET).
 
 use super::Replica;
-use crate::types::{BlockRange, ByteRange, CHANGE_SLOT, Nanos, Reign, Store};
+use super::io::ClientRequest;
+use super::primary::inspect::{Holder, StoreHold};
+use crate::types::{BlockRange, CHANGE_SLOT, Nanos, NodeId, Reign, Store};
 use crate::wire::Run;
 
 /// The store of a volume whose primary this replica is.
@@ -68,10 +70,12 @@ impl Replica {
         self.local.sums.bad_runs().collect()
     }
 
-    /// The number of members beside this replica.
+    /// The other replicas that have every write to the store that a copier has seen succeed.
     #[must_use]
-    pub fn other_members(&self) -> usize {
-        self.local.other_members().len()
+    pub fn current_stores(&self) -> Vec<NodeId> {
+        let is_current =
+            |node: &NodeId| self.primary.as_ref().is_some_and(|p| p.has_current_store(&self.local, *node));
+        self.local.peers.keys().copied().filter(is_current).collect()
     }
 
     /// True if the volume has a replica that this primary cannot ask now.
@@ -80,12 +84,23 @@ impl Replica {
         self.primary.as_ref().is_some_and(|primary| primary.lacks_replica(&self.local))
     }
 
-    /// Overwrites blocks of the store on this primary with those of the other member number `nth`, because the copier
-    /// has found them damaged [P14]. A read that is asked for later waits for that.
-    pub fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize) {
+    /// Takes a read of the store that is answered with the copy of one replica. The read waits for no comparison, and
+    /// mends nothing. The primary's own copy is returned even if it fails its checksums.
+    pub fn inspect(&mut self, now: Nanos, request: ClientRequest, holder: Holder) {
         self.advance(now, true);
-        if let Some((primary, member)) = self.primary.as_mut().zip(self.local.other_members().get(nth)) {
-            primary.refetch(&mut self.local, bytes, member.node);
+        self.local.last_active = now;
+        match &mut self.primary {
+            Some(primary) => primary.inspect(&mut self.local, request, holder),
+            None => self.local.refuse_request(&request),
+        }
+        self.maintain();
+    }
+
+    /// Has the primary hold back no more than `hold`.
+    pub fn relax_store_hold(&mut self, now: Nanos, hold: StoreHold) {
+        self.advance(now, true);
+        if let Some(primary) = &mut self.primary {
+            primary.relax_store_hold(hold);
         }
         self.maintain();
     }

@@ -79,6 +79,7 @@ pub use io::{
     Lease, Mismatch, Output, PeerInput, ReplyData, Stretch, SumValues, SumsContext, SumsOp, TICK, Verified,
     VerifyMode,
 };
+pub use primary::inspect::{Holder, StoreHold};
 pub use sums_cache::SumsCache;
 pub use walker::CHUNK_BLOCKS;
 
@@ -124,7 +125,7 @@ impl Replica {
         self.local.last_active = now;
         match (input, &mut self.primary) {
             (ClientInput::Request(request), Some(primary)) => {
-                primary.client_request(&mut self.local, request)
+                primary.client_request(&mut self.local, request);
             }
             (ClientInput::Request(request), None) => self.local.refuse_request(&request),
             (ClientInput::Closed(conn), Some(primary)) => primary.client_closed(&mut self.local, conn),
@@ -298,6 +299,7 @@ impl Replica {
             if news {
                 primary.pump_takeover(&mut self.local);
                 primary.pump_intent_queue(&mut self.local);
+                primary.pump_inspections(&mut self.local);
             }
             primary.pump_repairs(&mut self.local);
             primary.pump_clients(&mut self.local);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_core::replica::{
-    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, ReplyData, Served,
+    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Holder, ReplyData, Served, StoreHold,
 };
-use blkrepl_core::types::{BlockRange, ByteRange, Extent, Nanos, Reign, STORE_OFFSET, Store};
+use blkrepl_core::types::{BlockRange, Extent, Nanos, NodeId, Reign, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 
 use crate::layout::{BLOCK, Layout};
@@ -54,9 +54,12 @@ pub(super) struct Disk {
     pub(super) lists_bad: bool,
     pub(super) bad_for_writes: BTreeSet<u64>,
     pub(super) gives_up: bool,
-    /// For each other member, its blocks that a test has noted.
+    /// The blocks of each other replica, as a test has noted them. Its node's id is its place here.
     pub(super) others: Vec<BTreeMap<u64, Vec<Vec<u8>>>>,
     pub(super) lacks_replica: bool,
+    pub(super) hold: StoreHold,
+    /// The reads in the queue that ask for another replica's copy.
+    inspections: BTreeMap<Cookie, NodeId>,
     /// It shows no holes, like a block device.
     pub(super) is_dense: bool,
     reign: u64,
@@ -125,18 +128,23 @@ impl Engine for Disk {
             .collect()
     }
 
-    fn other_members(&self) -> usize {
-        self.others.len()
+    fn current_stores(&self) -> Vec<NodeId> {
+        (0..self.others.len() as u64).map(NodeId).collect()
     }
 
     fn lacks_replica(&self) -> bool {
         self.lacks_replica
     }
 
-    fn refetch(&mut self, _: Nanos, bytes: ByteRange, nth: usize) {
-        let blocks = bytes.offset / BLOCK..(bytes.offset + bytes.len) / BLOCK;
-        let theirs = self.others.get(nth).into_iter().flat_map(|other| other.range(blocks.clone()));
-        self.blocks.extend(theirs.map(|(block, versions)| (*block, versions.clone())));
+    fn inspect(&mut self, _: Nanos, request: ClientRequest, holder: Holder) {
+        if let Holder::Other(node) = holder {
+            self.inspections.insert(request.cookie, node);
+        }
+        self.queue.push(request);
+    }
+
+    fn relax_store_hold(&mut self, _: Nanos, hold: StoreHold) {
+        self.hold = self.hold.max(hold);
     }
 
     fn give_up_store(&mut self, _: Nanos) {
@@ -162,6 +170,12 @@ impl Disk {
     }
 
     fn execute(&mut self, request: &ClientRequest, buffers: &mut Buffers) -> Result<ReplyData, ClientError> {
+        if Copier::owns(request.conn)
+            && let Some(node) = self.inspections.remove(&request.cookie)
+        {
+            let blocks = self.others[node.0 as usize].clone();
+            return Self { blocks, ..Self::default() }.execute(request, buffers);
+        }
         if blocks_of(request).any(|block| {
             self.bad.contains(&block) || is_write(request) && self.bad_for_writes.contains(&block)
         }) {
@@ -436,6 +450,8 @@ impl Rig {
             }
         }
         self.disk.reign += 1;
+        self.disk.hold = StoreHold::default();
+        self.disk.inspections.clear();
         self.pump();
     }
 

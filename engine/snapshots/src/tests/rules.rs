@@ -277,7 +277,7 @@ fn p14_damage_in_the_store_is_never_served() {
     let mut rig = with_snapshot();
     rig.write(0..1, 2);
     rig.create(2);
-    rig.disk.blocks.get_mut(&table()).unwrap()[0][40] ^= 1;
+    rig.disk.blocks.get_mut(&table()).unwrap()[0][40] ^= 0xff;
     rig.fail_over(|_| false);
     assert_eq!(rig.read(1, 0..1), Err(ClientError::Io));
     assert!(rig.inventory().points.iter().all(|listed| listed.point.kind == PointKind::Evicted));

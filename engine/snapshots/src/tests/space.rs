@@ -91,17 +91,23 @@ fn a_sequential_writer_finds_its_chunks_copied_and_a_random_writer_copies_no_mor
 }
 
 #[test]
-fn a_chunk_that_cannot_be_read_holds_up_no_write() {
+fn chunks_that_cannot_be_read_hold_the_writes_up_only_once() {
     let mut rig = Rig::new(8, 2);
     rig.write(0..12, 1);
     rig.create(1);
     rig.disk.bad.insert(7);
-    rig.write(2..6, 2);
+    let first = rig.begin_write(2..6, 2);
+    rig.run();
+    rig.wait(crate::repeats::REPEAT_TIMEOUT);
+    rig.run();
+    assert_eq!(rig.replies[&first], Ok(Got::Done));
+    rig.disk.bad.insert(31);
+    rig.write(28..29, 2);
     rig.disk.bad.clear();
-    assert!(matches!(std::mem::take(&mut rig.notices)[..], [Notice::Damaged(_)]));
+    assert!(matches!(std::mem::take(&mut rig.notices)[..], [Notice::Damaged(_), Notice::Damaged(_)]));
     assert_eq!((rig.read(1, 0..4), rig.read(1, 4..5)), (Ok(vec![1; 4]), Err(ClientError::Io)));
     rig.command(Command::Rollback(PointId(1))).unwrap();
-    assert_eq!(rig.notices, [Notice::RolledBack { name: "p1".into(), unreadable_bytes: SLOT }]);
+    assert_eq!(rig.notices, [Notice::RolledBack { name: "p1".into(), unreadable_bytes: 2 * SLOT }]);
 }
 
 #[test]
@@ -113,7 +119,8 @@ fn a_snapshot_is_listed_as_damaged_for_as_long_as_it_lacks_a_chunk() {
     rig.create(1);
     rig.write(8..9, 2);
     rig.disk.bad.insert(7);
-    rig.write(4..5, 2);
+    rig.begin_write(4..5, 2);
+    rig.outlast_repeats();
     rig.disk.bad.clear();
     rig.create(2);
     rig.fail_over(|_| false);

@@ -384,9 +384,11 @@ table! {
         "storage::metadata::distrust::tests::r15_new_metadata_for_a_kept_data_file_knows_nothing_of_its_content"];
     ProvisionalEntryTrusted: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p3_an_entry_that_outlives_its_slot_is_dropped_for_good"];
-    DamageIsFinal: Test("the simulator excuses the loss of snapshots once a disk has given damaged blocks"), [
+    DamageIsFinal: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::damage::p14_a_damaged_page_comes_from_a_member_that_has_it",
         "snapshots::tests::damage::p14_a_replica_that_is_away_is_waited_for_but_not_for_ever"];
+    DamageSpreads: Test("the table has to rot in a busy region just before a failover"), [
+        "sim::snapshots::tests::p14_damage_on_the_next_primary_costs_no_snapshot"];
     TransferEvictsFirst: Test("the simulator has no mirror, and receives no stream"), [
         "snapshots::tests::room::p31_a_transfer_waits_for_room_beyond_the_limit_and_evicts_nothing"];
 }

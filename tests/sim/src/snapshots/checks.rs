@@ -1,8 +1,8 @@
 //! The promises about snapshots, checked at each answer, notice and inventory of a copier.
 //!
 //! Points may be lost only for a cause that the simulator knows of: the store was given up, an operator forced a
-//! promotion, a replica that had lost its store became primary, or the catalog or the table was read damaged. No cause
-//! excuses wrong content.
+//! promotion, a replica that had lost its store became primary, or the catalog or the table was read damaged and no
+//! other member had a good copy. No cause excuses wrong content.
 
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{ClientError, Flaw, ReplyData, Verified};
@@ -264,31 +264,48 @@ impl World {
         self.note(id, format_args!("answers its copier with {error:?}"));
         self.stats.saw("error answered to the copier");
         self.snapshots.has_gaps = true;
-        if self.node_ref(id).driver.copier.inventory().is_none() {
-            self.directory_is_damaged();
+        self.snapshots.is_damaged |= self.node_ref(id).driver.copier.inventory().is_none();
+    }
+
+    /// The copier gets no copy from one replica. A resync may have given a member the sum of a bad block [C9], so with
+    /// checksums a member can lack a good copy although its disk has harmed nothing.
+    pub(super) fn inspection_has_failed(&mut self) {
+        if self.options.checksums {
+            self.snapshots.keepers.clear();
+        }
+    }
+
+    /// A disk fails a read of these blocks, or has falsified them.
+    pub(crate) fn disk_withholds(&mut self, id: NodeId, blocks: BlockRange) {
+        if (STORE_START..STORE_START + DIRECTORY_BLOCKS).contains(&blocks.start.0) {
+            self.snapshots.is_damaged = true;
+            self.snapshots.keepers.retain(|keeper| keeper.node != id);
         }
     }
 
     /// A disk gives these blocks to its replica.
-    pub(crate) fn disk_gives(&mut self, blocks: BlockRange, tags: &[u64]) {
-        let is_directory = (STORE_START..STORE_START + DIRECTORY_BLOCKS).contains(&blocks.start.0);
+    pub(crate) fn disk_gives(&mut self, id: NodeId, blocks: BlockRange, tags: &[u64]) {
         if blocks.start.0 < STORE_START || tags.iter().all(|tag| tag & ROT == 0) {
             return;
         }
-        if is_directory {
-            self.directory_is_damaged();
-        } else {
+        let is_served = !self.options.checksums || tags.iter().any(|tag| self.checksums.excuses(*tag));
+        if blocks.start.0 < STORE_START + DIRECTORY_BLOCKS {
+            self.disk_withholds(id, blocks);
+        } else if is_served {
             // A new copier notices the damage if the slot's entry is provisional, and does not serve that slot.
             self.snapshots.has_gaps |=
                 self.nodes.iter().any(|n| n.serves() && n.driver.copier.inventory().is_none());
         }
     }
 
-    /// Snapshots may become bookmarks [P14]. With both copies of the catalog, all points and a rollback are forgotten.
-    fn directory_is_damaged(&mut self) {
-        self.snapshots.book.allow(SNAPSHOT, EVICTED);
-        self.snapshots.book.allow(ANY, ABSENT);
-        self.snapshots.rolling_back = None;
+    /// If the catalog or the table was read damaged, and no member is left that could have mended it, snapshots may
+    /// become bookmarks [P14]. With both copies of the catalog, all points and a rollback are forgotten.
+    fn excuse_damage(&mut self) {
+        if self.snapshots.is_damaged && self.snapshots.keepers.is_empty() {
+            self.snapshots.book.allow(SNAPSHOT, EVICTED);
+            self.snapshots.book.allow(ANY, ABSENT);
+            self.snapshots.rolling_back = None;
+        }
     }
 
     /// A primary proposes to give its store up.
@@ -307,13 +324,24 @@ impl World {
         if let Some(rollback) = &inventory.rollback {
             self.rollback_is_on_record(id, named(&rollback.name));
         }
-        let Some(store) = self.store_served(id) else { return };
+        // An eviction needs a batch that does not fit, and a batch takes at most a sixteenth of the slots.
+        let is_crowded = inventory.used_bytes + inventory.room_bytes / 8 > inventory.room_bytes;
+        let Some(store) = self.store_served(id) else {
+            self.snapshots.may_evict |= is_crowded;
+            return;
+        };
         // Whatever this primary has lost, its present store is the volume's now.
         self.snapshots.lost_stores.remove(&id);
         let reign = self.volume().map_or(0, |v| v.reign.0);
+        let is_new = std::mem::replace(&mut self.node(id).driver.listed_in, reign) != reign;
+        if is_new {
+            self.excuse_damage();
+        }
+        self.snapshots.is_damaged = false;
+        let may_have_evicted = std::mem::replace(&mut self.snapshots.may_evict, is_crowded);
         let (driver, book) = (&mut self.nodes[at(id.0 - 1)].driver, &mut self.snapshots.book);
         // The last copier may have ended between an eviction and its notice.
-        if std::mem::replace(&mut driver.listed_in, reign) != reign {
+        if is_new && may_have_evicted {
             book.allow(SNAPSHOT, EVICTED);
         }
         let listed = book.listed(store, &inventory, self.now);
@@ -345,6 +373,9 @@ impl World {
 
     /// The primary says that no rollback is under way, or answers a client. So the last rollback must be whole [P8].
     pub(crate) fn check_rolled_back(&mut self, id: NodeId) {
+        if self.node_ref(id).driver.copier.inventory().is_none() {
+            self.excuse_damage();
+        }
         let Some(RollingBack { point, began, .. }) = self.snapshots.rolling_back.take() else { return };
         let state = self.state(id);
         if self.snapshots.has_gaps {
@@ -366,6 +397,12 @@ impl World {
     /// A change of the volume is committed.
     pub(crate) fn follow_stores(&mut self, old: &VolumeRecord, new: &VolumeRecord) {
         let store = |v: &VolumeRecord| v.geometry.store().map(|store| store.id);
+        self.snapshots.keepers.retain(|keeper| new.in_sync.contains(keeper));
+        if old.reign != new.reign {
+            self.excuse_damage();
+            self.snapshots.keepers =
+                new.in_sync.iter().copied().filter(|member| Some(*member) != new.primary).collect();
+        }
         let snapshots = &mut self.snapshots;
         if store(old) != store(new) {
             (snapshots.rolling_back, snapshots.has_gaps) = (None, false);

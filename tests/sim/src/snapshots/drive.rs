@@ -54,6 +54,12 @@ pub(super) struct Reader {
     pub(super) count: u64,
 }
 
+impl Driver {
+    pub(crate) fn checks_itself(&self, conn: ConnId, cookie: Cookie) -> bool {
+        self.copier.checks_itself(conn, cookie)
+    }
+}
+
 impl fmt::Debug for Driver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -128,8 +134,10 @@ impl World {
         cookie: Cookie,
         result: Result<ReplyData, ClientError>,
     ) {
-        if let Err(error) = result {
-            self.check_copier_error(id, error);
+        match result {
+            Ok(_) => {}
+            Err(_) if self.node_ref(id).driver.checks_itself(conn, cookie) => self.inspection_has_failed(),
+            Err(error) => self.check_copier_error(id, error),
         }
         self.call_copier(id, |copier, _, memory| copier.handle_reply(conn, cookie, result, memory));
     }

@@ -10,7 +10,7 @@ use crate::rng::Rng;
 use crate::world::World;
 
 /// The first sector of each copy of the catalog, and of the table.
-const DIRECTORY_SECTORS: [u64; 3] = [0, 512, 1024];
+pub(super) const DIRECTORY_SECTORS: [u64; 3] = [0, 512, 1024];
 
 impl World {
     pub(crate) fn strike_store(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {

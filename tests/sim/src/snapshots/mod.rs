@@ -22,7 +22,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use blkrepl_core::types::{BlockRange, NodeId, Store};
+use blkrepl_core::types::{BlockRange, Member, NodeId, Store};
 
 use self::book::Book;
 use self::checks::RollingBack;
@@ -49,6 +49,12 @@ pub(crate) struct Snapshots {
     lost_stores: BTreeMap<NodeId, u64>,
     /// No member could read something that a copier asked for, so the snapshots of this store may lack chunks.
     has_gaps: bool,
+    /// The catalog or the table was read damaged since a primary last listed the points.
+    is_damaged: bool,
+    /// The secondaries that have been members since the reign began, and whose disks have given no such damage.
+    keepers: Vec<Member>,
+    /// The store was so full at the last look that an eviction may be under way.
+    may_evict: bool,
     /// The operator has read everything once more, after the clients have stopped.
     is_read_out: bool,
 }
@@ -66,6 +72,9 @@ impl Snapshots {
             repairs: Vec::new(),
             lost_stores: BTreeMap::new(),
             has_gaps: false,
+            is_damaged: false,
+            keepers: Vec::new(),
+            may_evict: false,
             is_read_out: false,
         }
     }

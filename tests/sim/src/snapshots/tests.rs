@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use blkrepl_core::replica::DiskOp;
 use blkrepl_core::types::NodeId;
-use blkrepl_snapshots::{Command, NewPoint, Origin, PointId};
+use blkrepl_snapshots::{Command, NewPoint, Origin, PointId, PointKind};
 use blkrepl_tests::depth;
 
+use super::faults::DIRECTORY_SECTORS;
 use crate::client::{Client, Wish};
 use crate::clock::{MS, NEVER, S};
 use crate::content::{ROT, SECTORS};
@@ -25,9 +26,12 @@ impl World {
     /// Replicas in sync with a store, and clients that write only when they are told to. A node that is down or has
     /// failed is started again. A resync goes chunk by chunk.
     fn with_store(nodes: u8) -> Self {
+        Self::with_store_and(nodes, Options::default())
+    }
+
+    fn with_store_and(nodes: u8, options: Options) -> Self {
         let (data_nodes, blocks) = (Some(nodes), Some(BLOCKS_MAX));
-        let mut world =
-            Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..Options::default() });
+        let mut world = Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..options });
         world.start_all();
         (world.shape.settings.intent_regions_max, world.shape.settings.resync_window_bytes) = (256, 4096);
         world.shape.settings.peer_timeout = Duration::from_secs(1);
@@ -172,6 +176,37 @@ fn p10_no_point_is_cut_before_an_unanswered_write_is_on_all_members_or_on_none()
     world.node(primary).pending.push(slow);
     world.at_node(MS, primary, NodeEvent::Disk(op));
     world.until("the writes are held", |w| w.has_seen("writes held"));
+}
+
+/// The table and the catalog are busy, so a comparison or a resync covers them. With two replicas, the good copy is
+/// away for a while. With three, it is on a member that is not equal yet.
+#[test]
+fn p14_damage_on_the_next_primary_costs_no_snapshot() {
+    let [first_copy, second_copy, table] = DIRECTORY_SECTORS;
+    for sectors in [&[first_copy, second_copy][..], &[table], &[table + 1]] {
+        for (nodes, checksums) in [(2, false), (2, true), (3, false)] {
+            let mut world = World::with_store_and(nodes, Options { checksums, ..Options::default() });
+            world.write([0]);
+            let new = world.new_snapshot();
+            world.have(Command::Create(new));
+            world.write([0]);
+            world.isolate(FIRST, world.now + 10 * S);
+            world.crash(FIRST, false);
+            let successor =
+                |w: &World| w.volume()?.primary.map(|primary| primary.node).filter(|id| *id != FIRST);
+            world.until("another replica is primary", |w| successor(w).is_some());
+            let id = successor(&world).unwrap();
+            let disk = &mut world.node(id).disk;
+            sectors.iter().for_each(|sector| disk.rot(disk.store_sectors().start + sector));
+            assert_eq!(world.primary(), id);
+            world.until("the replicas are in sync", World::all_in_sync);
+            let inventory = world.node_ref(id).driver.copier.inventory().unwrap();
+            let kinds = Vec::from_iter(inventory.points.iter().map(|listed| listed.point.kind));
+            assert_eq!(kinds, [PointKind::Snapshot], "{sectors:?}, {nodes} replicas, checksums: {checksums}");
+            world.snapshots.has_gaps = false;
+            world.read_all();
+        }
+    }
 }
 
 #[test]

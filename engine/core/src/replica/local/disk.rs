@@ -50,6 +50,8 @@ pub(crate) enum PrimaryIo {
     ClientRead(OpId),
     Extents(OpId),
     Repair(JobId),
+    /// The copier's look at this replica's own store.
+    Inspection(OpId),
     /// A zeroed buffer for a partial block of a zero request. The `usize` is the index in the request's plan.
     ZeroBuffer(OpId, usize),
     FillEdges(OpId, usize),

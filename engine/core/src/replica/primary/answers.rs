@@ -26,6 +26,7 @@ impl Primary {
         match purpose {
             PrimaryIo::ClientRead(op) => self.client_read_done(local, op, result, fails),
             PrimaryIo::Repair(job) => self.job_has_read(local, job, result, checks),
+            PrimaryIo::Inspection(op) => self.own_copy_read(local, op, result),
             PrimaryIo::Extents(op) => self.extents_done(local, op, result),
             PrimaryIo::ZeroBuffer(op, part) => self.zero_buffer_done(local, op, part, result),
             PrimaryIo::FillEdges(op, part) => self.edges_filled(local, op, part, result, fails),
@@ -112,7 +113,10 @@ impl Primary {
             PeerMsg::SumsReply { id, same_boot, sums, .. } => {
                 self.sums_answered(local, node, id, same_boot, sums)
             }
-            PeerMsg::ReadReply { id, payload, .. } => self.fetched(local, node, id, payload),
+            PeerMsg::ReadReply { id, payload, .. } => match self.inspection_of(node, id) {
+                Some(op) => self.end_inspection(local, op, payload),
+                None => self.fetched(local, node, id, payload),
+            },
             other => local.release_msg(other),
         }
     }

@@ -18,7 +18,7 @@ use crate::types::{BlockRange, ByteRange, STORE_OFFSET};
 const STARTED_MAX: usize = 4096;
 
 /// True if the bytes lie in the store. Only the copier asks for those; the driver refuses clients that do.
-pub(super) fn is_in_store(local: &Local, bytes: ByteRange) -> bool {
+fn is_in_store(local: &Local, bytes: ByteRange) -> bool {
     let end = bytes.offset.checked_add(bytes.len).filter(|_| bytes.offset >= STORE_OFFSET);
     local.snapshot_store().zip(end).is_some_and(|(store, end)| end <= STORE_OFFSET + store.size)
 }
@@ -43,7 +43,8 @@ impl HeldReply {
 }
 
 impl Primary {
-    pub(crate) fn client_request(&mut self, local: &mut Local, request: ClientRequest) {
+    /// Queues a request. Returns its id, unless it is refused.
+    pub(crate) fn client_request(&mut self, local: &mut Local, request: ClientRequest) -> Option<OpId> {
         let id = OpId(local.request_id());
 
         let bytes = ByteRange { offset: request.offset, len: request.len };
@@ -55,7 +56,7 @@ impl Primary {
             local.release_request(&request);
             let (conn, cookie) = (request.conn, request.cookie);
             local.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::Invalid) });
-            return;
+            return None;
         };
         self.budget.asked(local.now);
         let ClientRequest { conn, cookie, op, offset, len, fua } = request;
@@ -63,6 +64,7 @@ impl Primary {
             (Request { op, offset, len }, Terms { reach: Reach::Everywhere, durable: fua });
         self.ops.insert(id, Op::new(Asker::Client(conn, cookie), request, terms, blocks, local.now));
         self.queue.push_back(id);
+        Some(id)
     }
 
     /// Drops the connection's queued requests. Requests that have started run to their end, unanswered [R24].
@@ -191,7 +193,7 @@ impl Primary {
         debug_assert!(op.lock.is_none(), "a request takes a second range lock");
         debug_assert!(op.blocks.count > 0, "an empty range lock would exclude nothing");
         let (read, blocks) = (matches!(op.request.op, ClientOp::Read), op.blocks);
-        if read && self.may_differ(local, blocks) {
+        if read && self.may_differ(local, blocks) && !self.inspections.has(id) {
             return self.unequal_reads.push(id);
         }
         let exclusive = read == mutated(Mutation::ReorderOverlapping);
@@ -222,6 +224,7 @@ impl Primary {
         let Some(op) = self.ops.get(&id) else { return };
         debug_assert_eq!(op.stage, Stage::Lock, "a range lock was granted to a request that waits for none");
         match op.request.op {
+            ClientOp::Read if self.inspections.has(id) => self.begin_inspection(local, id),
             ClientOp::Read => self.begin_read(local, id),
             ClientOp::Write(_) | ClientOp::Zero => self.begin_write(local, id),
             op @ (ClientOp::Flush | ClientOp::Extents { .. }) => unreachable!("{op:?} takes no range lock"),

@@ -260,6 +260,7 @@ impl Primary {
             (request, "a block to compare or copy"),
             (call, "a take-over"),
             (self.repairs.asked(node), "a block to mend another"),
+            (self.inspections.asked(node), "a block of the snapshot space"),
         ];
         let (since, what) = asked.into_iter().filter_map(|(at, what)| Some((at?, what))).min()?;
         let waited = local.now.since(since);

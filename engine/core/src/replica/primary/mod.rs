@@ -14,7 +14,7 @@
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
 //! | `repair/` | blocks that cannot be read, or are wrong |
 //! | `verify/` | comparing and repairing the copies of members, for an operator |
-//! | `store` | the change map and the store, for snapshots |
+//! | `store`, `inspect` | the change map and the store, for snapshots; a new copier's look at each replica's store |
 //! | `answers` | routing of peers' answers and of disk results |
 
 mod ailing;
@@ -25,6 +25,7 @@ mod flush;
 mod habit;
 mod handover;
 mod hang;
+pub(super) mod inspect;
 mod membership;
 mod node_set;
 mod read;
@@ -42,6 +43,7 @@ use smallvec::SmallVec;
 use self::habit::FlushHabit;
 use self::handover::Handover;
 use self::hang::Probe;
+use self::inspect::Inspections;
 use self::membership::Removal;
 use self::node_set::NodeSet;
 use self::repair::{Repairs, Sweep};
@@ -323,6 +325,7 @@ pub(super) struct Primary {
     pub(super) acks: SmallMap<NodeId, Incarnation>,
     pub(super) targets: BTreeMap<NodeId, ResyncTarget>,
     repairs: Repairs,
+    inspections: Inspections,
     sweep: Sweep,
     pass: Option<Pass>,
     /// When the previous verification pass began its last piece, so that the next pass keeps the same pace.
@@ -371,6 +374,7 @@ impl Primary {
             acks: SmallMap::default(),
             targets: BTreeMap::new(),
             repairs: Repairs::default(),
+            inspections: Inspections::default(),
             sweep: Sweep::new(),
             pass: None,
             verify_pace: None,

@@ -25,8 +25,6 @@ pub(in crate::replica::primary) enum Cause {
     /// A verification has found the right content on these members. A client's write that gets the lock first is not
     /// undone, because they have that write when they are asked.
     Outvoted(NodeSet),
-    /// The copier cannot use them, and wants to try those of this member [P14].
-    Garbled(NodeId),
 }
 
 /// What is known of the primary's copy of a piece.

@@ -22,13 +22,12 @@ use std::collections::BTreeMap;
 pub(super) use self::job::Cause;
 use self::job::{Job, OwnCopy, Piece, Step};
 pub(super) use self::sweep::Sweep;
-use super::client::is_in_store;
 use super::{LockOwner, Primary, Stage};
 use crate::replica::io::{ClientOp, Digest, DiskOp, Event, Flaw};
 use crate::replica::local::Local;
 use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
 use crate::replica::local::ids::{JobId, OpId};
-use crate::types::{BlockRange, ByteRange, Nanos, NodeId};
+use crate::types::{BlockRange, Nanos, NodeId};
 use crate::wire::Payload;
 
 /// How often blocks may fail again after their repair, before the disk counts as one that loses what is written.
@@ -105,13 +104,6 @@ impl Primary {
         }
     }
 
-    /// Overwrites blocks of the store with those of the member on `node`.
-    pub(crate) fn refetch(&mut self, local: &mut Local, bytes: ByteRange, node: NodeId) {
-        if is_in_store(local, bytes) {
-            self.repair_from_member(local, local.geometry.blocks_of(bytes), Cause::Garbled(node));
-        }
-    }
-
     /// Begins a job for a bad block, which tries `content` if no replica has a remedy.
     pub(crate) fn offer(&mut self, local: &mut Local, block: BlockRange, content: Payload) {
         let fits = content.len == local.geometry.block_size() && block.start.0 < local.geometry.blocks();
@@ -165,7 +157,6 @@ impl Primary {
             Cause::Suspect | Cause::Accepted => return self.next_piece(local, id),
             Cause::Unreadable | Cause::NotKept => OwnCopy::Unreadable,
             Cause::Outvoted(majority) => OwnCopy::Overruled(majority),
-            Cause::Garbled(node) => OwnCopy::Overruled([node].into_iter().collect()),
         };
         job.piece = Piece::new(job.later.pop().expect("a job has blocks"), own);
         job.step = Step::Judge;

@@ -114,13 +114,13 @@ impl Primary {
             .filter_map(|blocks| target.lacking_run(local, blocks.start.0, blocks.end()))
             .map(|run| run.start.0)
             .next()?;
-        target.lacking_run(local, first, local.geometry.end())
+        target.lacking_run(local, first, self.inspections.compared_end(local))
     }
 
     /// The next blocks that the target lacks and that no chunk or live write covers. The search wraps around once.
     fn next_range(&mut self, local: &Local, node: NodeId) -> Option<BlockRange> {
         let target = self.targets.get(&node)?;
-        let ahead = target.lacking_run(local, target.cursor, local.geometry.end());
+        let ahead = target.lacking_run(local, target.cursor, self.inspections.compared_end(local));
         let range = ahead.or_else(|| target.lacking_run(local, 0, target.cursor))?;
         let target = self.targets.get_mut(&node)?;
         target.cursor = range.end();

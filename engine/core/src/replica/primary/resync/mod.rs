@@ -276,7 +276,8 @@ impl Primary {
         if self.serving() && !self.unequal.is_empty() {
             self.compare_members(local); // a comparison stops when its session is lost
         } else {
-            let new: Vec<NodeId> = local.peers.keys().copied().filter(|n| self.may_resync(*n)).collect();
+            let new: Vec<NodeId> =
+                local.peers.keys().copied().filter(|n| self.may_resync(local, *n)).collect();
             for node in new {
                 self.begin_resync(local, node);
             }
@@ -299,15 +300,15 @@ impl Primary {
         self.pump_phase(local, node);
     }
 
-    /// True if all members are equal, and `node` is neither in the ack set nor being resynced.
-    fn may_resync(&self, node: NodeId) -> bool {
+    /// True if all members are equal, the store is not held, and `node` is neither in the ack set nor being resynced.
+    fn may_resync(&self, local: &Local, node: NodeId) -> bool {
         let is_outside = !self.acks.contains_key(&node) && !self.targets.contains_key(&node);
-        self.serving() && self.unequal.is_empty() && is_outside
+        self.serving() && self.unequal.is_empty() && is_outside && !self.inspections.holds_resyncs(local)
     }
 
     /// The session and the scope of a resync of `node` that needs nothing but a turn to begin.
     fn due_resync(&self, local: &Local, node: NodeId) -> Option<(SessionId, ResyncScope)> {
-        let session = self.reported_session(local, node).filter(|_| self.may_resync(node))?;
+        let session = self.reported_session(local, node).filter(|_| self.may_resync(local, node))?;
         let (config, peer) = (local.config.as_ref().expect("a primary has a config"), &local.peers[&node]);
         let report = peer.report.filter(|_| peer.refused.is_none() && local.may_be_resynced(node))?;
         // Only the first primary, in its first incarnation, knows that no other source has copied to the replica. If
