@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R37], [P1] to [P40] and [C1] to [C15], and some more that a careless change could
+//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C15], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -202,12 +202,12 @@ mutations! {
     P39 = "p39",
     /// P40: a source uses a new point without proof that all volumes were finished at its cut (`cut`).
     P40 = "p40",
-    /// P48: a loose pass resumes at the standby's position, also without proof of the blocks before it (`resume`).
-    P48 = "p48",
-    /// P49: the point of a loose pass is a base, also without proof of the writes that the pass has brought (`plan`).
-    P49 = "p49",
-    /// P50: a standby whose volumes are whole does not replace a lost recovery point (`renew_recovery`).
-    P50 = "p50",
+    /// P41: a loose pass resumes at the standby's position, also without proof of the blocks before it (`resume`).
+    P41 = "p41",
+    /// P42: the point of a loose pass is a base, also without proof of the writes that the pass has brought (`plan`).
+    P42 = "p42",
+    /// P43: a standby whose volumes are whole does not replace a lost recovery point (`renew_recovery`).
+    P43 = "p43",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).

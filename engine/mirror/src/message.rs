@@ -155,7 +155,7 @@ pub enum Message {
     Differ(Vec<u8>),
     /// From the source, as an errand: the standby is to send those of these blocks that it can read, or else `Rest`.
     Fetch { volume: usize, start: u64, count: u64 },
-    /// From the source, in a loose pass: this point has all writes that the blocks so far hold [P48].
+    /// From the source, in a loose pass: this point has all writes that the blocks so far hold [P41].
     Voucher { point: PointId },
     /// From the source, now and then.
     Progress(Progress),

@@ -36,13 +36,13 @@ pub(crate) fn plan(holding: &Holding, points: &Points, ended: Option<PointId>) -
         start => since(start).is_none_or(|point| old.has(point)),
     };
     // The standby may have blocks of a history that the source has lost: in another lineage [P22], if the source does
-    // not know the point of the unfinished pass [P27], or after a loose pass [P49].
+    // not know the point of the unfinished pass [P27], or after a loose pass [P42].
     let is_valid = |position: &&Position| {
         (position.source_lineages == source_lineages || mutated(Mutation::P22))
             && has_start(position.start)
             && match position.pass {
                 Some(pass) => points.has(pass.point) || mutated(Mutation::P27),
-                None => is_base_proven(position, holding, points, ended) || mutated(Mutation::P49),
+                None => is_base_proven(position, holding, points, ended) || mutated(Mutation::P42),
             }
     };
     let held = holding.position.as_ref().filter(is_valid);
@@ -73,13 +73,13 @@ fn is_base_proven(position: &Position, holding: &Holding, points: &Points, ended
         || ended.is_some_and(|point| Some(point) == base)
 }
 
-/// Resumes a pass at the first block that the source cannot vouch for [P48].
+/// Resumes a pass at the first block that the source cannot vouch for [P41].
 fn resume(mut position: Position, pass: Pass, voucher: Option<Voucher>, points: &Points) -> Plan {
     // A point that has lost its content never gets it back. So if it has it now, all sessions have read the point.
     let was_exact = voucher.is_none() && points.has_content(pass.point);
     position.voucher = voucher.filter(|voucher| points.has(voucher.point));
     let cursor = match position.voucher {
-        _ if was_exact || mutated(Mutation::P48) => pass.cursor,
+        _ if was_exact || mutated(Mutation::P41) => pass.cursor,
         Some(voucher) => voucher.until,
         None => Cursor::default(),
     };

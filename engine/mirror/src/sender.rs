@@ -188,7 +188,7 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
         Ok(())
     }
 
-    /// Gives the standby a point that has all writes which the blocks so far may hold [P48]. The last one serves again
+    /// Gives the standby a point that has all writes which the blocks so far may hold [P41]. The last one serves again
     /// if no client has written since.
     async fn renew_voucher(&mut self) -> Result<()> {
         let Some(old) = self.voucher else { return Ok(()) };

@@ -86,7 +86,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.link.send(Message::Done { recovery }).await
     }
 
-    /// Replaces a lost recovery point, if no pass has begun since it was cut [P50]. The volumes still have its content,
+    /// Replaces a lost recovery point, if no pass has begun since it was cut [P43]. The volumes still have its content,
     /// which may be the only copy of the last writes. Returns the points afterwards.
     async fn renew_recovery(&self) -> Result<Points> {
         let points = self.site.points().await?;
@@ -99,7 +99,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let is_whole = position.start == Start::Base(common.far)
             && position.pass.is_none()
             && position.standby_lineages == points.lineages();
-        if points.has_content(recovery.point) || !is_whole || mutated(Mutation::P50) {
+        if points.has_content(recovery.point) || !is_whole || mutated(Mutation::P43) {
             return Ok(points);
         }
         self.arrive(position, Pass { point: common.far, time: recovery.time, cursor: Cursor::default() })

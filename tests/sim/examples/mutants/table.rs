@@ -277,12 +277,12 @@ table! {
     P38: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P39: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P40: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
-    P48: Test("the simulator of two sites is a test"), [
-        "mirror::simulator::run::scenes::p48_a_first_copy_compares_what_a_source_that_went_back_cannot_vouch_for"];
-    P49: Test("the simulator of two sites is a test"), [
-        "mirror::simulator::run::scenes::p49_a_loose_pass_is_no_base_for_a_source_that_went_back_into_it"];
-    P50: Test("the simulator of two sites is a test"), [
-        "mirror::simulator::run::scenes::p50_a_standby_that_has_lost_its_snapshots_still_keeps_its_newer_data"];
+    P41: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p41_a_first_copy_compares_what_a_source_that_went_back_cannot_vouch_for"];
+    P42: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p42_a_loose_pass_is_no_base_for_a_source_that_went_back_into_it"];
+    P43: Test("the simulator of two sites is a test"), [
+        "mirror::simulator::run::scenes::p43_a_standby_that_has_lost_its_snapshots_still_keeps_its_newer_data"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

@@ -83,7 +83,7 @@ fn p26_a_standby_that_follows_an_older_source_keeps_its_data_as_a_snapshot() {
 }
 
 #[test]
-fn p48_a_source_that_boots_from_an_image_of_its_first_copy_leaves_no_later_write_at_the_standby() {
+fn p41_a_source_that_boots_from_an_image_of_its_first_copy_leaves_no_later_write_at_the_standby() {
     with_sites("mirror_back_first_copy", [NEAR, FAR], 4 * MIB, |fleet| {
         let mut old = Model::blank(4 * MIB);
         old.fill(fleet, NEAR, 4 * MIB)?;

@@ -183,7 +183,7 @@ pub struct Position {
 }
 
 /// A point that the source has cut after it had read blocks of a loose pass. A source that has this point also has all
-/// writes that those blocks hold [P48].
+/// writes that those blocks hold [P41].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voucher {
     /// The source's point.

@@ -64,14 +64,14 @@ fn go_back_into_the_first_copy(is_level_held: bool, is_due: impl Fn(&Position) -
 }
 
 #[test]
-fn p48_a_first_copy_compares_what_a_source_that_went_back_cannot_vouch_for() {
+fn p41_a_first_copy_compares_what_a_source_that_went_back_cannot_vouch_for() {
     for is_level_held in [false, true] {
         go_back_into_the_first_copy(is_level_held, |at| at.pass.is_some_and(|pass| pass.cursor.block > 30));
     }
 }
 
 #[test]
-fn p49_a_loose_pass_is_no_base_for_a_source_that_went_back_into_it() {
+fn p42_a_loose_pass_is_no_base_for_a_source_that_went_back_into_it() {
     for is_level_held in [false, true] {
         go_back_into_the_first_copy(is_level_held, |at| at.pass.is_none());
     }
@@ -127,7 +127,7 @@ fn p22_a_voucher_that_was_cut_after_a_forced_promotion_does_not_count() {
 }
 
 #[test]
-fn p50_a_standby_that_has_lost_its_snapshots_still_keeps_its_newer_data() {
+fn p43_a_standby_that_has_lost_its_snapshots_still_keeps_its_newer_data() {
     let mut run = steady();
     run.set_back(0);
     fill(&run, 7);
