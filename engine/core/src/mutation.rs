@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C15], and some more that a careless change could
+//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C17], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -238,6 +238,10 @@ mutations! {
     C14 = "c14",
     /// C15: offered content heals a block whatever its sum (`remedy_summed`).
     C15 = "c15",
+    /// C16: all blocks of the intent regions are in doubt, also after a crash of the process alone (`open_recent`).
+    C16 = "c16",
+    /// C17: the recent map forgets blocks before their content and their sums are stable (`tick_recent`).
+    C17 = "c17",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).

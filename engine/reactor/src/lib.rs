@@ -23,6 +23,7 @@
 //! ring      io_uring: every operation in the kernel and what it holds
 //! alarm     timers that end the ring's waits; clock: the time that the core is given
 //! buffers   aligned, reference-counted buffers of a volume; memory: the reactor's pool behind them
+//! recent    the shared memory in which a replica marks its recent writes
 //! holes     where the data object has holes
 //! extend    extends the files for a larger volume; store, sums: make and remove the files for snapshots, checksums
 //! ```
@@ -54,6 +55,7 @@ mod outgoing;
 mod peers;
 mod placement;
 mod reactor;
+mod recent;
 mod ring;
 mod roster;
 mod sessions;
@@ -80,4 +82,5 @@ pub use handle::{
 pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;
 pub use placement::spawn;
+pub use recent::recent_memory;
 pub use ring::probe;

@@ -4,18 +4,22 @@
 //! simulator *excuses* the tags that fall into such a gap. Rot in any other answer breaks the run. Any other stale
 //! sector loses its mark when it is served, so that the history judges it like all content.
 
-use std::collections::BTreeSet;
+mod book;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_cluster::ClusterOp;
-use blkrepl_core::replica::{Mismatch, Verified, VerifyMode};
+use blkrepl_core::replica::{Digest, DiskOp, DiskRequest, Mismatch, SumsOp, Verified, VerifyMode};
 use blkrepl_core::types::{BlockRange, ChecksumStatus, Member, NodeId, VolumeSettings};
 use blkrepl_core::wire::BufId;
 
+pub(crate) use self::book::SumsBook;
 use crate::client::Client;
 use crate::clock::{MS, S, Time};
 use crate::content::{ROT, SECTORS, STALE, stale, unmarked};
 use crate::outcome::Invariant;
 use crate::rng::Rng;
+use crate::storage::written;
 use crate::world::{Event, Stage, World};
 
 /// What a run knows of checksums, beside what its nodes do.
@@ -23,6 +27,8 @@ use crate::world::{Event, Stage, World};
 pub(crate) struct Checksums {
     rng: Rng,
     excused: BTreeSet<u64>,
+    /// Where each falsified tag was last read while its block had a sum.
+    checked: BTreeMap<u64, (NodeId, u64)>,
     /// The sectors in which the members differed when all had crashed, each with the new primary's tag.
     in_doubt: BTreeSet<(u64, u64)>,
     /// The blocks that the operator has last accepted, and at which node.
@@ -42,6 +48,7 @@ impl Checksums {
         Self {
             rng,
             excused,
+            checked: BTreeMap::new(),
             in_doubt,
             accepted: None,
             scrubbed: 0,
@@ -67,6 +74,72 @@ impl Checksums {
     }
 }
 
+// What is known of the sums.
+impl World {
+    /// A request to a disk begins, or ends with this success.
+    pub(crate) fn follow_sums(&mut self, id: NodeId, request: &DiskRequest, has_succeeded: Option<bool>) {
+        if !self.options.checksums {
+            return;
+        }
+        if has_succeeded == Some(false) {
+            self.node(id).sums.failed_at = Some(self.now);
+        }
+        if let Some(blocks) = written(&request.op) {
+            let has_sum = has_succeeded == Some(true) && !request.wants.is_empty();
+            return self.node(id).sums.writes(blocks, has_sum);
+        }
+        match &request.op {
+            DiskOp::Sums { op: SumsOp::Create { .. } | SumsOp::Extend { .. } | SumsOp::Remove, .. } => {
+                self.node(id).sums.loses_sums();
+            }
+            // A verification or a resync gives a block a sum if it has none, or if another replica vouches for it.
+            DiskOp::Read { blocks, digest } if *digest != Digest::None && has_succeeded.is_some() => {
+                let lacks_sums = self.may_lack_sums(id);
+                let n = self.node(id);
+                let may_change = |block: &u64| lacks_sums || n.disk.has_harmed(*block);
+                for block in Vec::from_iter(blocks.iter().map(|block| block.0).filter(may_change)) {
+                    n.sums.judges(BlockRange::between(block, block + 1));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A replica is about to tick. It must have no more in doubt than a crash can have left unsaved [C16].
+    pub(crate) fn sums_age(&mut self, id: NodeId) {
+        if !self.options.checksums {
+            return;
+        }
+        let n = self.node_ref(id);
+        let repeats = n.sums.failed_at.is_some_and(|at| self.now < at + S);
+        let stops = n.replica.as_ref().is_none_or(|replica| replica.stopping());
+        let could_save = n.pending.is_empty() && !(repeats || stops || n.superblock_rotted || n.has_failed());
+        let in_doubt =
+            if n.sums.is_doubting() { self.sums_status(id).map(|sums| sums.in_doubt) } else { Some(0) };
+        let most = n.sums.doubt_max();
+        if let Some(count) = in_doubt.filter(|count| *count > most) {
+            let text = format!("{id} has {count} blocks in doubt, though only {most} sums may be unsaved");
+            self.broke(Invariant::DoubtIsNarrow, text);
+        }
+        self.node(id).sums.tick(could_save, in_doubt != Some(0));
+    }
+
+    /// A replica has started. `is_remembered`: the memory of its last process is there, and fits its disk.
+    pub(crate) fn begin_doubt(&mut self, id: NodeId, is_remembered: bool) {
+        if !self.options.checksums {
+            return;
+        }
+        let n = self.node(id);
+        let geometry = n.replica.as_ref().expect("the replica has started").geometry();
+        let all = [geometry.all()].into_iter().chain(geometry.store_blocks()).flat_map(|part| part.iter());
+        let intended = Vec::from_iter(all.map(|block| block.0).filter(|block| n.disk.intends_block(*block)));
+        n.sums.opens(&intended, is_remembered);
+        if n.sums.doubt_max() < intended.len() as u64 {
+            self.stats.saw("doubt narrowed");
+        }
+    }
+}
+
 // The gaps.
 impl World {
     fn excuse(&mut self, gap: &'static str, tags: Vec<u64>) {
@@ -87,6 +160,13 @@ impl World {
             || self.sums_status(id).is_none_or(|sums| sums.uncovered > 0)
     }
 
+    fn may_lack_sum(&self, id: NodeId, block: u64) -> bool {
+        let n = self.node_ref(id);
+        // A file is replaced only after the requests to the old one have ended.
+        let may_replace = n.pending.iter().any(|pending| matches!(pending.request.op, DiskOp::Sums { .. }));
+        (may_replace || !n.sums.has_sum(block)) && self.may_lack_sums(id)
+    }
+
     /// A disk gives a block to its replica.
     pub(crate) fn disk_reads(&mut self, id: NodeId, block: BlockRange) {
         let (now, disk) = (self.now, &self.node_ref(id).disk);
@@ -103,16 +183,21 @@ impl World {
             self.checksums.accepted.iter().filter(|(at, _)| *at == id).flat_map(|(_, runs)| runs);
         if accepted.any(|run| run.overlaps(&block)) {
             self.excuse("gap: accepted", tags);
-        } else if self.may_lack_sums(id) {
+        } else if self.may_lack_sum(id, block.start.0) {
             self.excuse("gap: no sum", tags);
+        } else {
+            let wrong = tags.into_iter().filter(|tag| tag & ROT != 0);
+            self.checksums.checked.extend(wrong.map(|tag| (tag, (id, block.start.0))));
         }
     }
 
-    /// The falsified content on all disks, and whether the disk's intent map names it.
+    /// The falsified content on all disks, and whether the sum of its block's last write may be unsaved.
     fn wrong_content(&self) -> impl Iterator<Item = (u64, bool)> {
-        self.nodes.iter().map(|n| &n.disk).flat_map(|disk| {
-            disk.wrong_blocks()
-                .flat_map(move |block| disk.block(block).map(move |tag| (tag, disk.intends_block(block))))
+        self.nodes.iter().flat_map(|n| {
+            n.disk.wrong_blocks().flat_map(move |block| {
+                let is_unsaved = n.disk.intends_block(block) && n.sums.may_lack_last_sum(block);
+                n.disk.block(block).map(move |tag| (tag, is_unsaved))
+            })
         })
     }
 
@@ -131,7 +216,7 @@ impl World {
         let in_doubt =
             Vec::from_iter((0..disk.sectors()).map(|sector| (sector, disk.seen(sector))).filter(differs));
         self.checksums.in_doubt.extend(in_doubt);
-        let lost = self.wrong_content().filter(|(tag, is_intended)| *is_intended && tag & STALE != 0);
+        let lost = self.wrong_content().filter(|(tag, is_unsaved)| *is_unsaved && tag & STALE != 0);
         self.excuse("gap: write lost before all crashed", lost.map(|(tag, _)| tag).collect());
     }
 }
@@ -145,9 +230,14 @@ impl World {
         if !self.options.checksums || !tags.iter().any(|tag| is_wrong(self, *tag)) {
             return;
         }
-        if self.may_lack_sums(id) {
-            return self.excuse("gap: no sum", tags.to_vec());
-        }
+        // The block may have lost its sum between the read and the check.
+        let has_lost_sum = |tag: &u64| match self.checksums.checked.get(tag) {
+            Some((at, block)) if *at == id => self.may_lack_sum(id, *block),
+            _ => self.may_lack_sums(id),
+        };
+        let unchecked =
+            tags.iter().copied().filter(|tag| is_wrong(self, *tag)).filter(has_lost_sum).collect();
+        self.excuse("gap: no sum", unchecked);
         let judged: Vec<u64> =
             tags.iter().map(|tag| if is_wrong(self, *tag) { unmarked(*tag) } else { *tag }).collect();
         if let Some(tag) = judged.iter().find(|tag| is_wrong(self, **tag)) {
@@ -179,6 +269,10 @@ impl World {
             match outcome {
                 Mismatch::Healed | Mismatch::Bad if !disk.has_harmed(block) => {
                     self.broke(Invariant::NoFalseAlarm, format!("{id} reports block {block} as {outcome:?}"));
+                }
+                Mismatch::Adopted | Mismatch::Settled if !self.node_ref(id).sums.may_doubt(block) => {
+                    let text = format!("{id} reports block {block} as {outcome:?}, though its sum was saved");
+                    self.broke(Invariant::DoubtIsNarrow, text);
                 }
                 Mismatch::Settled if !self.ids().any(is_shared) => {}
                 Mismatch::Adopted | Mismatch::Settled => {

@@ -10,7 +10,7 @@ use blkrepl_core::replica::{
 };
 use blkrepl_core::types::{
     Epoch, Geometry, Health, Incarnation, LineageId, Member, Nanos, NodeId, ProposalKind, ProposalOutcome,
-    Reign, ReplicaReport, ReplicaSlot,
+    Reign, ReplicaReport, ReplicaSlot, SuperblockTrust,
 };
 use blkrepl_core::wire::{BaseContent, SessionId};
 use blkrepl_snapshots::Copier;
@@ -144,6 +144,7 @@ impl World {
             Output::Stopped => {
                 self.note(id, format_args!("has stopped"));
                 self.node(id).phase = Phase::Stopped;
+                self.node(id).recent = None;
                 let wait = self.rng.skewed(MS, 20 * MS);
                 self.at_node(wait, id, NodeEvent::Exit);
             }
@@ -185,6 +186,7 @@ impl World {
         let n = self.node(id);
         n.tick_for = n.tick_for.filter(|planned| *planned > local);
         if due <= local {
+            self.sums_age(id);
             self.input(id, |r, now| r.handle_tick(now));
             self.report(id);
         }
@@ -325,6 +327,8 @@ impl World {
                 // Every second node has no room for sums in memory, and reads them again and again.
                 let cache = if id.0.is_multiple_of(2) { SumsCache::new(0) } else { SumsCache::default() };
                 let (me, os_boot, failed) = (n.me(), n.os_boot, n.failed_before.clone());
+                let is_remembered = n.recent.is_some() && image.trust == SuperblockTrust::Sound;
+                let recent = Some(n.recent.get_or_insert_default().clone());
                 n.replica = Some(Replica::new(Boot {
                     me,
                     os_boot,
@@ -336,13 +340,14 @@ impl World {
                     intent_keep: std::time::Duration::from_secs(
                         [1, 1, 1, 4, 60][at(me.incarnation.nonce % 5)],
                     ),
-                    sums: SumsContext { cache, unix_time: now / S },
+                    sums: SumsContext { cache, recent, unix_time: now / S },
                     now: local,
                 }));
                 n.replica.iter_mut().filter(|_| may_hash).for_each(|replica| replica.allow_hashes(local));
                 n.phase = Phase::Running;
                 n.time_read = local;
                 n.tick_for = None;
+                self.begin_doubt(id, is_remembered);
             }
             Err(reason) => {
                 self.note(id, format_args!("cannot open its files: {reason}"));
@@ -446,6 +451,7 @@ impl World {
             n.disk.lose_cache(&mut rng);
             n.lost_boot = n.incarnation.boot;
             n.os_boot += 1;
+            n.recent = None;
             n.clock = n.clock.rebooted(now);
         }
         self.copies_changed();

@@ -99,7 +99,10 @@ impl World {
             K::Replace => self.ask_replace(id, rng),
             K::ResyncQueue => self.strike_turns(rng),
             K::Resize => self.ask_resize(rng),
-            K::SumsRot => self.node(id).disk.rot_sums(rng.pick(&Part::ALL), rng),
+            K::SumsRot => {
+                self.node(id).sums.loses_sums();
+                self.node(id).disk.rot_sums(rng.pick(&Part::ALL), rng)
+            }
             K::ChecksumsOff => self.switch_checksums(false),
             K::Election | K::SlowControl | K::StaleView | K::LostCommand | K::DoubledCommand => {
                 self.disturb_control(kind, rng);
@@ -283,7 +286,8 @@ impl World {
             }
             FaultKind::DataRot => {
                 let sector = rng.below(sectors);
-                if !self.has_good_copy(sector, id) {
+                // With checksums, rot in the only copy has to become an error.
+                if !self.options.checksums && !self.has_good_copy(sector, id) {
                     return false;
                 }
                 self.node(id).disk.rot(sector);

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use blkrepl_cluster::{ClusterState, LeaseSnapshot};
 use blkrepl_core::meta::Superblock;
-use blkrepl_core::replica::{ConnId, DiskOp, DiskOpId, DiskRequest, Replica};
+use blkrepl_core::replica::{ConnId, DiskOp, DiskOpId, DiskRequest, RecentMemory, Replica};
 use blkrepl_core::types::{
     Health, Incarnation, Member, Nanos, NodeId, Proposal, ProposalOutcome, ReplicaReport, ReplicaSlot,
 };
 use blkrepl_core::wire::{BufId, Payload, SessionId};
 
+use crate::checksums::SumsBook;
 use crate::clock::{Clock, Time};
 use crate::content::{BLOCK, Tags};
 use crate::disk::{Disk, Snapshot, uses_store};
@@ -77,6 +78,9 @@ pub(crate) struct Node {
     pub(crate) slot: ReplicaSlot,
     pub(crate) clock: Clock,
     pub(crate) os_boot: u128,
+    /// The memory that outlasts the process. `None` until a replica has used it in this boot.
+    pub(crate) recent: Option<RecentMemory>,
+    pub(crate) sums: SumsBook,
     pub(crate) paused_until: Time,
     /// The end of the present batch of inputs is planned.
     pub(crate) is_batch_open: bool,
@@ -145,6 +149,8 @@ impl Node {
             slot,
             clock,
             os_boot: u128::from(id.0) << 64,
+            recent: None,
+            sums: SumsBook::default(),
             paused_until: 0,
             is_batch_open: false,
             time_read: Nanos(0),

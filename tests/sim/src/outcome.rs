@@ -50,6 +50,8 @@ pub enum Invariant {
     WrongBlocksHealed,
     /// Checksums blame only a disk that has falsified the block.
     NoFalseAlarm,
+    /// After a crash, only blocks whose sums may be unsaved are in doubt.
+    DoubtIsNarrow,
     /// Buffers and disk requests are all given back.
     NothingLeaks,
     /// Every request is answered or its connection closed.
@@ -86,6 +88,7 @@ impl fmt::Display for Invariant {
             Self::RollbackWhole => "a rollback is whole",
             Self::WrongBlocksHealed => "a wrong block is healed, and never served",
             Self::NoFalseAlarm => "checksums raise no false alarm",
+            Self::DoubtIsNarrow => "C16 (only unsaved sums are in doubt)",
             Self::NothingLeaks => "leak",
             Self::Answered => "answered or closed",
             Self::FramesRefused => "damaged frames are refused",
@@ -190,6 +193,7 @@ pub const COVERAGE_CHECKSUMS: &[&str] = &[
     "block healed",
     "block settled",
     "checksums switched",
+    "doubt narrowed",
     "gap: accepted",
     "gap: in doubt without a witness",
     "gap: no sum",

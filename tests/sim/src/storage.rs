@@ -12,7 +12,7 @@ use crate::node::Pending;
 use crate::outcome::Invariant;
 use crate::world::{NodeEvent, World};
 
-fn written(op: &DiskOp) -> Option<BlockRange> {
+pub(crate) fn written(op: &DiskOp) -> Option<BlockRange> {
     match op {
         DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } => Some(*blocks),
         _ => None,
@@ -80,6 +80,7 @@ impl World {
                 return self.broke(Invariant::IntentFirst, text);
             }
         }
+        self.follow_sums(id, &request, None);
         let latency = self.disk_latency(id, &request.op);
         let n = self.node(id);
         let (mut tags, mut snapshot) = (None, None);
@@ -119,6 +120,7 @@ impl World {
             read(&pending.request.op).into_iter().for_each(|block| self.disk_reads(id, block));
         }
         let result = self.carry_out(id, &pending);
+        self.follow_sums(id, &pending.request, Some(result.is_ok()));
         let n = self.node(id);
         let sums = sums_of(&n.disk, &pending);
         if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = &pending.request.op {

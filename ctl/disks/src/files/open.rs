@@ -315,7 +315,7 @@ pub struct NodeContext {
     pub idle_max: Option<Duration>,
     /// See [`Boot::intent_keep`].
     pub intent_keep: Duration,
-    /// What checksums need.
+    /// What checksums need. [`start`] adds the replica's recent map.
     pub sums: SumsContext,
 }
 
@@ -336,6 +336,8 @@ pub fn start(
     write_count.begin();
     let hooks = Box::new(HooksWithWriteCount { hooks, count: write_count });
     let writes_through = files.data.writes_through();
+    let recent = blkrepl_reactor::recent_memory(&files.meta.path, &image.superblock);
+    let sums = SumsContext { recent, ..sums };
     let core = move |now: Nanos| {
         Replica::new(Boot {
             me,

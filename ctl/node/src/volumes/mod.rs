@@ -427,7 +427,7 @@ impl Volumes {
         let (to_node, from_volume) = mpsc::unbounded_channel();
         let hooks = Box::new(Hooks(to_node, self.cluster.control.cluster_state()));
         let failed = self.lock().get(&id).and_then(|slot| slot.failed.clone());
-        let sums = SumsContext { cache: self.sums_cache.clone(), unix_time: wall_seconds() };
+        let sums = SumsContext { cache: self.sums_cache.clone(), recent: None, unix_time: wall_seconds() };
         let node = files::NodeContext {
             me,
             os_boot,

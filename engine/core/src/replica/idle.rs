@@ -30,6 +30,7 @@ impl Replica {
             && self.local.write_trouble().is_none()
             && self.local.disk.is_idle()
             && self.local.sums.is_idle()
+            && !self.local.has_recent()
             && self.secondary.is_idle()
             && (self.local.store.intent().is_empty() || self.keeps_intents())
             && !self.local.store.has_unsaved_clears()

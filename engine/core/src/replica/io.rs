@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
+use super::recent_map::RecentMemory;
 use super::sums_cache::SumsCache;
 use crate::meta::{DataIdentity, Image, Part};
 use crate::rising_map::rising;
@@ -604,6 +605,9 @@ pub struct Boot {
 pub struct SumsContext {
     /// The node's limit on the sums in memory.
     pub cache: SumsCache,
+    /// The memory for this replica's recent map. Without it, a crash of the process leaves as much in doubt as a
+    /// power loss.
+    pub recent: Option<RecentMemory>,
     /// The time at which the replica starts, in seconds since 1970.
     pub unix_time: u64,
 }

@@ -29,6 +29,7 @@
 //! | `walker/` | background work on blocks, in chunks, within the clients' latency budget |
 //! | `local/` | what every role uses: config, disk, metadata, sessions, outputs |
 //! | `sums/`, `sums_cache` | checksums at rest, and the memory that the replicas of a node share for them |
+//! | `recent_map` | the blocks whose sums may be unsaved, in memory that outlasts the process |
 //! | `peer/` | what is known of one other replica |
 //! | `stall`, `zeroing` | tells a disk that hangs from a disk that is slow; paces the zeroing of new space |
 //! | `io` | inputs and outputs, as plain data |
@@ -51,6 +52,7 @@ mod messages;
 mod model;
 mod peer;
 mod primary;
+mod recent_map;
 mod secondary;
 mod stall;
 mod status;
@@ -80,6 +82,7 @@ pub use io::{
     VerifyMode,
 };
 pub use primary::inspect::{Holder, StoreHold};
+pub use recent_map::RecentMemory;
 pub use sums_cache::SumsCache;
 pub use walker::CHUNK_BLOCKS;
 
@@ -270,6 +273,7 @@ impl Replica {
             primary.tick_hangs(&mut self.local);
             primary.tick_resync(&mut self.local);
         }
+        self.local.tick_recent();
         self.local.tick_store();
         let rests = self.has_rested();
         self.local.sums.tick(self.local.now, rests);

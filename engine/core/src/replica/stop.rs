@@ -94,7 +94,12 @@ impl Replica {
                 });
                 self.local.stop = Stop::Marking { version };
             }
-            Stop::Marking { version } if self.local.store.superblock_durable(*version) => self.stopped(),
+            Stop::Marking { version } if self.local.store.superblock_durable(*version) => {
+                if !self.local.sums.has_doubt() {
+                    self.local.sums.end_recent();
+                }
+                self.stopped();
+            }
             Stop::Flushing { .. } | Stop::Saving { .. } | Stop::Marking { .. } => {}
         }
     }

@@ -21,6 +21,7 @@ pub(crate) struct Aim {
     restores: bool,
     grants: bool,
     snapshots: bool,
+    checksums: bool,
     volumes: u8,
 }
 
@@ -34,10 +35,13 @@ impl Aim {
         restores: false,
         grants: false,
         snapshots: false,
+        checksums: false,
         volumes: 1,
     };
     /// An operator uses snapshots while processes and machines die.
     const SNAPSHOTS: Self = Self { snapshots: true, ..Self::at(&[K::Crash, K::PowerLossAll, K::StoreRot]) };
+    /// Processes die under a volume with checksums.
+    const CHECKSUMS: Self = Self { checksums: true, ..Self::at(&[K::Crash]) };
 
     const fn at(always: &'static [FaultKind]) -> Self {
         Self { always, ..Self::ANY }
@@ -57,6 +61,7 @@ impl Aim {
             restores: self.restores,
             grants: self.grants,
             snapshots: self.snapshots,
+            checksums: self.checksums,
             always: FaultSet::of(self.always),
             faults,
             data_nodes: self.nodes,
@@ -313,6 +318,10 @@ table! {
         "scenarios_sums::c14_crcs_cover_their_blocks_until_a_verification_has_converted_them"];
     C15: Test("the simulator has one site"), [
         "scenarios_sums::c15_offered_content_heals_a_bad_block_only_if_it_has_the_recorded_sum"];
+    C16: Seeds(Aim::CHECKSUMS), [
+        "scenarios_doubt::c16_after_a_crash_of_the_process_only_recent_writes_are_in_doubt"];
+    C17: Test("a schedule on one block"), [
+        "scenarios_doubt::c17_a_block_stays_marked_until_its_content_and_its_sum_are_stable"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::client::Link;
@@ -221,6 +221,62 @@ fn checksums_are_turned_on_under_load_and_cover_new_space_and_snapshots() {
         ensure!(connect(cluster)?.read(20_000 * BLOCK, 4096)? == [0; 4096]);
         expect_counts(cluster, "n2", [0; 3])
     });
+}
+
+/// The files in which a node marks the recent writes of its replicas.
+fn recent_maps(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
+    let meta = cluster.node(node)?.meta()?.clone();
+    let dir = format!("/dev/shm/blkrepl-{}", rustix::process::geteuid().as_raw());
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let links = paths.filter(|path| fs::read_link(path).is_ok_and(|target| target == meta));
+    Ok(links.map(|link| link.with_extension("")).collect())
+}
+
+/// Waits until a node has forgotten its writes, which takes about 5 s.
+fn wait_forgotten(cluster: &Cluster, node: &str) -> Result<()> {
+    wait_for("an empty map of recent writes", LIMIT, || {
+        recent_maps(cluster, node)?.iter().try_for_each(|map| {
+            ensure!(fs::read(map)?[64..].iter().all(|byte| *byte == 0), "{} has marks", map.display());
+            Ok(())
+        })
+    })
+}
+
+/// Kills all nodes with a replica just after a write. Other blocks of that region rot on each of them.
+fn crash_with_rot(cluster: &mut Cluster, nodes: &[&str]) -> Result<()> {
+    turn_on(cluster)?;
+    fill(cluster)?;
+    nodes.iter().try_for_each(|node| wait_forgotten(cluster, node))?;
+    let mut link = connect(cluster)?;
+    link.write(4 * BLOCK, &[8; 4096])?;
+    for node in nodes {
+        cluster.kill(node)?;
+        rot(cluster, node, 3)?;
+    }
+    cluster.start_all()?;
+    cluster.wait_in_sync(SYNC_LIMIT)?;
+    let mut link = connect(cluster)?;
+    ensure!(is_refused(&mut link, 3), "a block that was flushed long before the crash is served wrong");
+    ensure!(link.read(4 * BLOCK, 8192)? == [[8; 4096], GOOD].concat());
+    expect_words(&run(cluster, "n1", "volume verify vol0", 1)?, &["corrupt"])?;
+    wait_for("a finding", LIMIT, || {
+        expect_words(&cluster.cli("n1", &["--json", "health"])?.text(), &["bad_blocks"])
+    })?;
+    wait_covered(cluster)?;
+    cluster.stop()?;
+    ensure!(recent_maps(cluster, "n1")?.is_empty(), "a clean stop has left the map of recent writes");
+    Ok(())
+}
+
+#[test]
+fn rot_beside_the_last_write_before_a_crash_is_not_served_by_the_only_copy() {
+    let options = ClusterOptions { data_nodes: 1, witness: false, ..options() };
+    with_cluster("checksums_crash_single", options, |cluster| crash_with_rot(cluster, &["n1"]));
+}
+
+#[test]
+fn rot_beside_the_last_write_is_not_served_after_all_replicas_have_crashed() {
+    with_cluster("checksums_crash_all", options(), |cluster| crash_with_rot(cluster, &["n2", "n1"]));
 }
 
 #[test]

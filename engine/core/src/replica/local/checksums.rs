@@ -18,8 +18,11 @@ impl Local {
             image.into_iter().for_each(|image| self.sums.open(part, id, part.blocks(&self.geometry), image));
         }
         let is_settled = superblock.sums.is_settled && self.store.trust == SuperblockTrust::Sound;
-        if superblock.sums.is_used() && !is_settled && !mutated(Mutation::C2) {
-            self.sums.begin_doubt(self.store.intent_blocks());
+        let has_doubt = superblock.sums.is_used() && !is_settled && !mutated(Mutation::C2);
+        let mut doubt = has_doubt.then(|| self.store.intent_blocks());
+        self.sums.open_recent(superblock, self.me.incarnation, self.os_boot, doubt.as_mut());
+        if let Some(doubt) = doubt {
+            self.sums.begin_doubt(doubt);
         }
     }
 

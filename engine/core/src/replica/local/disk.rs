@@ -171,6 +171,11 @@ impl DiskBook {
         self.ops.get(&id)?.watch
     }
 
+    /// The blocks of the writes in flight whose sums are recorded.
+    pub(super) fn writes_in_flight(&self) -> impl Iterator<Item = BlockRange> {
+        self.ops.values().filter_map(|op| op.watch?.written())
+    }
+
     /// Records that the disk has answered a read, which then cannot become [`overdue`](Self::overdue).
     pub(crate) fn mark_answered(&mut self, id: DiskOpId) {
         self.ops.get_mut(&id).expect("a read is answered before it completes").is_answered = true;
@@ -193,7 +198,7 @@ impl DiskBook {
     }
 
     /// True if a flush that fails now may have lost blocks.
-    fn has_unflushed_blocks(&self) -> bool {
+    pub(super) fn has_unflushed_blocks(&self) -> bool {
         self.was_unflushed || self.is_unflushed || self.ops.values().any(|op| op.durable == Some(false))
     }
 

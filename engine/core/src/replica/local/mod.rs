@@ -10,6 +10,7 @@
 //! | `intent`, `marks`, `suspects` | the intent map and the dirty bitmaps |
 //! | `changes` | the store and the change map, which snapshots need |
 //! | `checksums` | turning checksums on and off, and reporting what they find |
+//! | `recent` | when the marks of the recent map are forgotten |
 //! | `sessions` | the sessions to the other replicas |
 //! | `force`, `stop_phase` | a forced promotion or a clean stop that is under way |
 
@@ -24,6 +25,7 @@ mod intent;
 pub(super) mod marks;
 pub(super) mod meta_store;
 pub(super) mod range_lock;
+mod recent;
 mod sessions;
 pub(super) mod stop_phase;
 mod superblock;
@@ -38,6 +40,7 @@ use self::flusher::Flusher;
 use self::force::PendingForce;
 use self::intent::IntentBook;
 use self::meta_store::MetaStore;
+use self::recent::Forgetting;
 use self::stop_phase::Stop;
 use self::suspects::Suspects;
 use super::io::{Boot, ClientOp, ClientRequest, Event, Failure, Lease, Output};
@@ -82,6 +85,7 @@ pub(super) struct Local {
     is_pause_saved: bool,
     pub(super) suspects: Suspects,
     pub(super) sums: Sums,
+    forgetting: Forgetting,
     /// Until this time, a drain of the intent map goes on whenever sums have become stable [C1].
     pub(super) drains_until: Nanos,
     pub(super) disk: DiskBook,
@@ -177,6 +181,7 @@ impl Local {
             is_pause_saved: false,
             suspects: Suspects::default(),
             sums: Sums::new(boot.sums, boot.now),
+            forgetting: Forgetting::default(),
             drains_until: boot.now,
             disk: DiskBook::new(!was_clean && !has_rebooted),
             writes_through: boot.writes_through,

@@ -7,10 +7,12 @@
 //! |---|---|
 //! | `watch` | follows the disk operations on blocks, and holds a completion back until its sums are there |
 //! | `files` | creates, extends and removes the two files, as the superblock says |
+//! | `recent` | marks the blocks whose sums may be unsaved, for the next process |
 //! | `table`, `groups`, `saving` | the sums of one file: their meaning, their memory, and their reads and writes |
 
 mod files;
 mod groups;
+mod recent;
 mod saving;
 mod table;
 mod watch;
@@ -24,6 +26,7 @@ pub(crate) use self::watch::Watch;
 use crate::meta::{Part, SplitBitmap};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::SumsContext;
+use crate::replica::recent_map::RecentMap;
 use crate::types::{BlockRange, BlockSet, ChecksumStatus, DamageCounts, Geometry, Nanos, STORE_START, Sum};
 
 /// The most runs of bad blocks in a status.
@@ -44,6 +47,7 @@ pub(crate) struct Sums {
     files: [File; 2],
     /// The blocks whose sums may be out of date, because the last incarnation was writing there [C2].
     doubt: Option<SplitBitmap>,
+    recent: Option<RecentMap>,
     held: Vec<Held>,
     /// Something has happened that may end the wait of a held completion.
     has_news: bool,
@@ -56,7 +60,7 @@ pub(crate) struct Sums {
 impl Sums {
     pub(crate) fn new(context: SumsContext, started: Nanos) -> Self {
         let (files, held) = Default::default();
-        Self { files, doubt: None, held, has_news: false, may_hash: false, context, started }
+        Self { files, doubt: None, recent: None, held, has_news: false, may_hash: false, context, started }
     }
 
     /// The table that has `blocks`, and their numbers there.
@@ -102,17 +106,22 @@ impl Sums {
         self.doubt.as_ref().is_some_and(|doubt| doubt.get(block))
     }
 
-    /// The next run of at most `max` blocks in doubt, from the block `from` on.
+    /// The next range of at most `max` blocks that begins and ends with a block in doubt, from the block `from` on.
     pub(crate) fn next_doubt(&self, from: u64, max: u64) -> Option<BlockRange> {
         let doubt = self.doubt.as_ref()?;
         let start = doubt.next_set(from)?;
-        let end = (start + 1..start + max).find(|block| !doubt.get(*block) || *block == STORE_START);
-        Some(BlockRange::between(start, end.unwrap_or(start + max)))
+        let end = if start < STORE_START { STORE_START.min(start + max) } else { start + max };
+        let last = (start..end).rfind(|block| doubt.get(*block))?;
+        Some(BlockRange::between(start, last + 1))
     }
 
     fn end_doubt(&mut self, blocks: BlockRange) {
         if let Some(doubt) = &mut self.doubt {
+            let before = doubt.count();
             doubt.clear_range(blocks.start.0, blocks.count);
+            if let Some(recent) = &mut self.recent {
+                recent.has_news |= doubt.count() < before;
+            }
             self.doubt.take_if(|doubt| doubt.is_empty());
         }
     }
@@ -151,6 +160,7 @@ impl Sums {
     /// Records that a block holds the right content, which has this sum. The caller holds the block's lock.
     pub(crate) fn settle(&mut self, block: BlockRange, sum: Sum) {
         self.end_doubt(block);
+        self.mark_recent(block);
         if let Some((table, block)) = self.table_mut(block) {
             table.set(block, NewSums::Same(sum));
             table.unlist(block);
@@ -159,6 +169,7 @@ impl Sums {
 
     /// Gives a block this sum, unless it has one by now [C12].
     pub(crate) fn fill(&mut self, block: BlockRange, sum: Sum) {
+        self.mark_recent(block);
         if let Some((table, block)) = self.table_mut(block) {
             table.set(block, NewSums::IfUnknown(sum));
         }

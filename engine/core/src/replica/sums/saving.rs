@@ -76,6 +76,8 @@ pub(super) struct Saving {
     saves: usize,
     /// The next group of the running sweep of the table.
     cursor: Option<u64>,
+    /// The recent map waits for the end of that sweep [C17].
+    pub(super) is_sweep_awaited: bool,
     /// Since when there have been unsaved groups, and since when the record has been unsaved.
     unsaved_since: [Option<Nanos>; 2],
     /// The groups for the next round, if one is wanted.
@@ -96,6 +98,7 @@ impl Saving {
             single,
             saves: 0,
             cursor: None,
+            is_sweep_awaited: false,
             unsaved_since: [None; 2],
             asked: None,
             round: None,
@@ -125,6 +128,24 @@ impl Table {
         saving.rounds_done + u64::from(saving.round.is_some()) + u64::from(!is_stable)
     }
 
+    /// Begins a sweep at the start of the table, in place of the next one that would be due.
+    pub(super) fn begin_sweep(&mut self) {
+        self.saving.cursor = Some(0);
+        self.saving.is_sweep_awaited = true;
+        self.saving.unsaved_since[0] = None;
+    }
+
+    /// Has the groups made stable that are written or queued. Returns the number of the round after which they are.
+    pub(super) fn flush(&mut self) -> u64 {
+        let saving = &mut self.saving;
+        saving.asked.get_or_insert_default();
+        saving.rounds_done + u64::from(saving.round.is_some()) + 1
+    }
+
+    pub(super) fn save_interval(&self) -> Duration {
+        if self.groups.unsaved().len() <= FEW_GROUPS_MAX { SAVE_INTERVAL } else { MANY_GROUPS_INTERVAL }
+    }
+
     /// True if more than `factor` times the usual amount waits to be written.
     pub(super) fn has_backlog(&self, factor: usize) -> bool {
         self.groups.waiting_changes() >= factor * BACKLOG_MAX.0
@@ -138,12 +159,12 @@ impl Table {
     /// Begins the saving that is due by now.
     pub(super) fn tick(&mut self, now: Nanos) {
         let unsaved = self.groups.unsaved().len();
+        let interval = self.save_interval();
         let [groups, record] = &mut self.saving.unsaved_since;
         let is_due = |since: &mut Option<Nanos>, is_unsaved: bool, interval| {
             *since = is_unsaved.then(|| since.unwrap_or(now));
             since.take_if(|since| now.since(*since) >= interval).is_some()
         };
-        let interval = if unsaved <= FEW_GROUPS_MAX { SAVE_INTERVAL } else { MANY_GROUPS_INTERVAL };
         if is_due(groups, unsaved > 0, interval) || unsaved > 0 && self.groups.is_over_budget() {
             self.saving.cursor.get_or_insert(0);
         }
@@ -209,6 +230,7 @@ impl Table {
         let Some(cursor) = saving.cursor.filter(|_| saving.queue.is_empty()) else { return false };
         saving.queue.extend(self.groups.unsaved().range(cursor..).take(256));
         saving.cursor = saving.queue.last().map(|last| last + 1);
+        saving.is_sweep_awaited &= saving.cursor.is_some();
         saving.cursor.is_some()
     }
 

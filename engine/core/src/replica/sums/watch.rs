@@ -38,6 +38,11 @@ enum Kind {
 }
 
 impl Watch {
+    /// The blocks, if the operation writes them.
+    pub(crate) fn written(self) -> Option<BlockRange> {
+        matches!(self.kind, Kind::Write { .. }).then_some(self.blocks)
+    }
+
     /// The blocks that were read, as one or two ranges.
     fn read(self) -> impl Iterator<Item = BlockRange> {
         let ranges = match self.kind {
@@ -77,6 +82,7 @@ impl Sums {
                 let (table, within) = self.table(*blocks)?;
                 let is_over_bad = table.listed.overlaps(within) && !mutated(Mutation::C8);
                 *durable |= is_over_bad;
+                self.mark_recent(*blocks);
                 (*blocks, Kind::Write { is_zero, is_over_bad })
             }
             DiskOp::Extents { blocks, .. } if self.keeps(*blocks) && !mutated(Mutation::C11) => {

@@ -16,6 +16,7 @@ mod random;
 mod scenarios;
 mod scenarios_ailing;
 mod scenarios_budget;
+mod scenarios_doubt;
 mod scenarios_equal;
 mod scenarios_extents;
 mod scenarios_faults;

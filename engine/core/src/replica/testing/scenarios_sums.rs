@@ -27,27 +27,27 @@ fn filled_with(replicas: u64, checksums: bool, hashes: bool) -> World {
     world
 }
 
-fn plant(world: &mut World, on: u64, block: usize, tag: u64) {
+pub(super) fn plant(world: &mut World, on: u64, block: usize, tag: u64) {
     let disk = &mut world.nodes.get_mut(&node(on)).unwrap().disk;
     (disk.data[block], disk.stable[block]) = (tag, tag);
 }
 
-fn content(world: &World, on: u64, block: usize) -> u64 {
+pub(super) fn content(world: &World, on: u64, block: usize) -> u64 {
     world.nodes[&node(on)].disk.data[block]
 }
 
-fn status(world: &mut World, on: u64) -> ChecksumStatus {
+pub(super) fn status(world: &mut World, on: u64) -> ChecksumStatus {
     world.replica(node(on)).status().checksums.expect("the volume has checksums")
 }
 
 /// The damaged, healed, adopted and bad blocks of a replica.
-fn counts(world: &mut World, on: u64) -> [u64; 4] {
+pub(super) fn counts(world: &mut World, on: u64) -> [u64; 4] {
     let ChecksumStatus { counts, bad, .. } = status(world, on);
     [counts.damaged, counts.healed, counts.adopted, bad]
 }
 
 /// True if a read of the block succeeds.
-fn reads(world: &mut World, block: u64) -> bool {
+pub(super) fn reads(world: &mut World, block: u64) -> bool {
     let (primary, errors) = (world.serving().expect("a primary serves"), world.errors);
     world.errors_allowed = true;
     world.read(primary, block);
@@ -61,6 +61,11 @@ fn restart_alone(world: &mut World) {
     (1..=world.nodes.len() as u64).for_each(|n| world.power_off(node(n)));
     world.start(node(1));
     world.run(2);
+    serve_alone(world);
+}
+
+/// Lets node 1, which has started again, serve as the only member.
+pub(super) fn serve_alone(world: &mut World) {
     let (mut next, me) = (world.config.clone(), world.member_now(node(1)));
     (next.primary, next.in_sync, next.replicas[0].last_member) = (Some(me), vec![me], Some(me.incarnation));
     world.commit(next);

@@ -15,7 +15,7 @@ use super::super::io::{
     ClientInput, ClientOp, ClientRequest, ConnId, Cookie, DiskOp, DiskRequest, Event, Lease, Output,
     PeerInput, ReplyData, SumsContext,
 };
-use super::super::{Boot, Replica, SumsCache, Verified};
+use super::super::{Boot, RecentMemory, Replica, SumsCache, Verified};
 use super::breaks::{is_large, kind_of};
 use super::history::{Change, Flushable};
 use super::{History, Rng, TestDisk};
@@ -106,6 +106,8 @@ pub(in crate::replica) struct Node {
     pub(in crate::replica) incarnation: Incarnation,
     pub(in crate::replica) disk: TestDisk,
     pub(super) os_boot: u128,
+    /// A power loss leaves it as it is, so that the replica has to notice the new boot.
+    pub(super) recent: Option<RecentMemory>,
     pub(in crate::replica) pending: VecDeque<DiskRequest>,
     pub(in crate::replica) disk_paused: bool,
     pub(in crate::replica) hangs: Vec<Hang>,
@@ -291,6 +293,7 @@ impl World {
             incarnation: Incarnation { boot: 0, nonce: id.0 },
             disk,
             os_boot: 5,
+            recent: Some(RecentMemory::default()),
             pending: VecDeque::new(),
             disk_paused: false,
             hangs: Vec::new(),
@@ -338,7 +341,11 @@ impl World {
             failed: self.failed.take(),
             intent_keep: self.options.intent_keep,
             writes_through: self.options.writes_through.contains(&id.0),
-            sums: SumsContext { cache: SumsCache::new(self.options.sums_cache), unix_time: 1000 },
+            sums: SumsContext {
+                cache: SumsCache::new(self.options.sums_cache),
+                recent: n.recent.clone(),
+                unix_time: 1000,
+            },
             now,
         }));
         n.replica.iter_mut().filter(|_| self.options.hashes).for_each(|replica| replica.allow_hashes(now));

@@ -29,9 +29,11 @@ const PORTS: [(u16, Traffic); 3] = [(7100, Traffic::Control), (7200, Traffic::Pe
 const WORTH_A_CUT: (usize, Duration) = (32, Duration::from_secs(2));
 /// The word of `unshare` for a namespace that gets our mounts and keeps its own; not one of ours.
 const RECEIVES_MOUNTS: &str = concat!("sla", "ve");
-/// Gives the node the boot id in `$0`. libfaketime leaves files in /dev/shm when it is killed.
-const ENTER: &str =
-    r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && mount -t tmpfs none /dev/shm && exec "$@""#;
+/// Gives the node the boot id in `$0`. libfaketime leaves files in /dev/shm when it is killed, so only the node's
+/// own directory there lasts as long as the boot.
+const ENTER: &str = r#"own=/dev/shm/blkrepl-$(id -u) kept="$0.$(cat "$0")" &&
+    mount --bind "$0" /proc/sys/kernel/random/boot_id && mount -t tmpfs none /dev/shm &&
+    mkdir -p -m 700 "$own" "$kept" && mount --bind "$kept" "$own" && exec "$@""#;
 
 /// The volume of a file in a pool, such as `blkrepl-db-3fa9c2d1-1.data`.
 pub(crate) fn volume_of(file: &str) -> Option<&str> {
