@@ -363,6 +363,17 @@ fn c14_crcs_cover_their_blocks_until_a_verification_has_converted_them() {
 }
 
 #[test]
+fn c14_a_member_without_a_sum_heals_a_block_that_still_has_its_crc() {
+    let mut world = filled_with(2, true, false);
+    [1, 2].into_iter().for_each(|on| allow_hashes(&mut world, on));
+    world.run(220);
+    world.nodes.get_mut(&node(2)).unwrap().disk.sums[usize::try_from(SUMS_START).unwrap() + 20] ^= 1;
+    [(1, 3), (1, 4), (2, 4)].into_iter().for_each(|(on, block)| plant(&mut world, on, block, ROTTEN + on));
+    world.repairs.push(BlockRange::between(3, 4));
+    assert_eq!([3, 4].map(|block| reads(&mut world, block)), [true, false]);
+}
+
+#[test]
 fn a_sum_of_the_other_kind_is_no_alarm_after_a_crash_has_undone_the_record() {
     let mut world = filled_with(1, true, false);
     let record = world.nodes[&node(1)].disk.sums[..usize::try_from(SUMS_START).unwrap()].to_vec();
@@ -378,11 +389,12 @@ fn a_sum_of_the_other_kind_is_no_alarm_after_a_crash_has_undone_the_record() {
 
 #[test]
 fn c15_offered_content_heals_a_bad_block_only_if_it_has_the_recorded_sum() {
-    for hashes in [true, false] {
-        let mut world = filled_with(1, true, hashes);
+    for (replicas, hashes) in [(1, true), (1, false), (2, true)] {
+        let mut world = filled_with(replicas, true, hashes);
+        world.repairs.push(BlockRange::between(3, 4));
         allow_hashes(&mut world, 1);
         let right = content(&world, 1, 3);
-        plant(&mut world, 1, 3, ROTTEN);
+        (1..=replicas).for_each(|on| plant(&mut world, on, 3, ROTTEN + on));
         assert!(!reads(&mut world, 3));
         for (block, tag, heals) in
             [(3, right + 1, false), (4, right, false), (BLOCKS, right, false), (3, right, true)]

@@ -144,8 +144,13 @@ impl Primary {
                 None => may_hear_more |= is_in_doubt && local.now.since(self.began) < OUTSIDER_TIMEOUT,
             }
         }
-        let remedy = remedy::find(job.piece.checks()[n], is_in_doubt, &heard);
-        if remedy.is_none() && may_hear_more { Poll::Pending } else { Poll::Ready(remedy) }
+        let own = job.piece.checks()[n];
+        match remedy::find(own, is_in_doubt, &heard) {
+            None if may_hear_more => Poll::Pending,
+            // Offered content is tried first, because a fetch would replace it.
+            None if job.content.is_none() => Poll::Ready(remedy::try_other_kind(own, is_in_doubt, &heard)),
+            remedy => Poll::Ready(remedy),
+        }
     }
 
     /// Fetches the next block from `node`, together with the blocks after it that need the same treatment.

@@ -57,6 +57,17 @@ pub(super) fn find(own: BlockSums, is_in_doubt: bool, heard: &[Testimony]) -> Op
     best.or_else(|| heard.iter().filter(may_match).find(matches)).map(fetch)
 }
 
+/// The last resort: another replica's content may match the sum here, though that replica has named it by a sum of the
+/// other kind [C14]. The primary computes both kinds of what it fetches, and discards what does not match.
+pub(super) fn try_other_kind(own: BlockSums, is_in_doubt: bool, heard: &[Testimony]) -> Option<Remedy> {
+    // Zeroes have one sum in both kinds.
+    if is_in_doubt || [Sum::NO_MATCH, Sum::ZEROES].contains(&own.stored) {
+        return None;
+    }
+    let may_match = |one: &&Testimony| ![Sum::NO_MATCH, Sum::ZEROES, own.found].contains(&one.sums.found);
+    heard.iter().find(may_match).map(|one| Remedy::Fetch(one.node, own.stored))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
