@@ -43,11 +43,16 @@ impl Remote {
     }
 
     /// Sends a request, and returns the whole reply.
-    pub fn ask(&mut self, mut request: Value) -> Result<Value> {
+    pub fn ask(&mut self, request: Value) -> Result<Value> {
+        self.send(request)?;
+        self.reply()
+    }
+
+    /// Sends a request.
+    pub fn send(&mut self, mut request: Value) -> Result<()> {
         request["kinds"] = true.into();
         self.0.get_mut().write_all(format!("{request}\n").as_bytes())?;
-        self.0.get_mut().flush()?;
-        self.reply()
+        Ok(self.0.get_mut().flush()?)
     }
 
     /// The result of a request that has to succeed.

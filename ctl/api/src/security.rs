@@ -29,7 +29,8 @@ pub struct TlsView {
     /// Without a certificate, only chosen users of a node's own machine are served.
     #[serde(default)]
     pub checks_local_users: bool,
-    /// The hosts and provisioners whose certificate is of a replaced authority, or ends within 14 days.
+    /// The hosts and provisioners whose certificate is of a replaced authority, or ends within 14 days. Also any
+    /// client that is still connected after the end of its certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ending_clients: Vec<String>,
 }
@@ -94,6 +95,9 @@ pub struct ClientFiles {
     /// For a client with a role: the control address of each node that takes requests, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, String>,
+    /// What the operator should know about the certificate that was replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// A registered client: its key, its certificate and its access to volumes.

@@ -149,6 +149,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
         ),
     );
     let mut tasks = start_tasks(&parts, sockets.peers, sockets.admin, sockets.http, applicants, remote);
+    tasks.spawn(exports.follow_rights(Arc::clone(attachments)));
     tasks.spawn(reload::at_each(hangup, Arc::clone(operations)));
     let leaving = tokio::sync::watch::Sender::new(false);
     tasks.spawn(services::follow(

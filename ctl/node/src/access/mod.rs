@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::lock;
 
 /// Timeout of a name service lookup, and how long the id of the admin group is cached.
-const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each request of a non-operator delays the next request of all non-operators by this time.
 const PACE_PER_REQUEST: Duration = Duration::from_millis(10);
 /// Each byte of a reply to a non-operator adds this delay, which allows 4 MB a second. The limits exist because the
@@ -58,8 +58,8 @@ impl fmt::Display for Caller {
     }
 }
 
-/// What a caller may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a caller may do, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rights {
     /// Every request is refused.
     Nothing,

@@ -49,8 +49,9 @@ impl AdminApi for Dispatcher {
         &self,
         request: &blkrepl_api::request::NbdRelay,
         stream: std::os::unix::net::UnixStream,
+        running: tokio::sync::oneshot::Sender<()>,
     ) -> anyhow::Result<()> {
-        super::relay::start(&self.cluster, request, stream)
+        super::relay::start(&self.cluster, request, stream, running)
     }
 
     fn watch(&self, request: &VolumeWatch) -> Result<Watcher, Refusal> {
@@ -80,7 +81,8 @@ async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<
     if needs_full_node && request.policy() == Policy::Change {
         cluster.catch_up().await?;
     }
-    Ok(())
+    // A node that lagged has admitted the request by an old state, and may have learnt of a revocation just now.
+    asker::check_role(&cluster.state())
 }
 
 /// `apply` and `export` begin with this request, and must not build on an old state.

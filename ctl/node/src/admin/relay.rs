@@ -9,6 +9,7 @@ use blkrepl_device::access::NbdAccess;
 use blkrepl_device::locator::target_of;
 use blkrepl_nbd::{ClientOptions, ServerAddress};
 use blkrepl_tls::Purpose;
+use tokio::sync::oneshot;
 
 use crate::cluster::Cluster;
 use crate::cluster::lookup::find_node;
@@ -27,14 +28,21 @@ pub(super) fn address(cluster: &Cluster, request: &NbdRelay) -> Result<ServerAdd
         .ok_or_else(|| format!("{} has no such address", request.node).into())
 }
 
-/// Relays on a thread of its own. After a failure the command finds its connection closed, and tries again.
-pub(super) fn start(cluster: &Cluster, request: &NbdRelay, local: UnixStream) -> anyhow::Result<()> {
+/// Relays on a thread of its own, and then drops `running`. After a failure the command finds its connection closed,
+/// and tries again.
+pub(super) fn start(
+    cluster: &Cluster,
+    request: &NbdRelay,
+    local: UnixStream,
+    running: oneshot::Sender<()>,
+) -> anyhow::Result<()> {
     let (address, access) = (address(cluster, request)?, NbdAccess::of_node(&cluster.config));
     std::thread::Builder::new().name("blkrepl-relay".into()).spawn(move || {
         match access.open(&address, ClientOptions::default(), Purpose::Plain, || true) {
             Ok(open) => drop(open.relay(local.into())),
             Err(error) => tracing::info!("an operator's command cannot reach {address}: {error}"),
         }
+        drop(running);
     })?;
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
-use blkrepl_api::{Refusal, RefusalKind, Request};
+use blkrepl_api::{Refusal, Request};
 use blkrepl_cluster::security::{ClientRole, Owner};
 use blkrepl_core::types::Fingerprint;
 use blkrepl_nbd::keepalive;
@@ -18,18 +18,16 @@ use tokio::time::{sleep, timeout};
 
 use super::audit::Sender;
 use super::server::{
-    AdminServer, CONNECTIONS_MAX, OTHERS_MAX, Places, not_understood, read_line, read_request, with_kind,
+    AdminServer, CHECK_INTERVAL, CONNECTIONS_MAX, OTHERS_MAX, Places, not_understood, read_line,
+    read_request, with_kind,
 };
 use crate::access::Rights;
 use crate::cluster::Cluster;
-use crate::cluster::asker::{self, Asker};
+use crate::cluster::asker::{self, NoRole, RoleClient};
 use crate::descriptors;
-use crate::events::wall_seconds;
 use crate::peers::tls::Trust;
 use crate::peers::tls::control::RemoteClient;
 
-/// How often a stream checks that its client still has its role.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client without a role has to ask, so that it can be told why it is refused.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Heartbeats are answered together at this interval, so that the next ones also arrive together. Waking the thread for
@@ -88,20 +86,12 @@ struct Holder {
 }
 
 impl Holder {
-    /// Its present role. The error is a reason as the node counts it, and a text.
-    fn role(&self) -> Result<ClientRole, (&'static str, &'static str)> {
-        let state = self.cluster.state();
-        let client = state.security.as_ref().and_then(|security| security.clients.get(&self.name));
-        let client = client
-            .filter(|client| client.key == self.key)
-            .ok_or(("removed_client", "was removed or replaced"))?;
-        if client.has_expired(wall_seconds()) {
-            return Err(("expired_certificate", "has expired"));
+    /// Its present role.
+    fn role(&self) -> Result<ClientRole, NoRole> {
+        match asker::role_of(&self.cluster.state(), &self.name, self.key) {
+            Ok(_) if !self.is_certified => Err(NoRole::FOREIGN),
+            role => role,
         }
-        if !self.is_certified {
-            return Err(("foreign_certificate", "has expired, or is of an earlier authority"));
-        }
-        client.role.ok_or(("wrong_name", "has no role"))
     }
 
     async fn connection(
@@ -112,9 +102,9 @@ impl Holder {
     ) -> std::io::Result<()> {
         let ((read, mut write), from) = (tokio::io::split(client.stream), client.from);
         let (mut read, mut has_greeted) = (BufReader::new(read), false);
-        let refuse = |(reason, why)| {
-            self.trust.refusals.note(reason, format_args!("{from}: its certificate {why}"));
-            RefusalKind::Denied.with(format!("this certificate {why}; see `blkrepl client list` on a node"))
+        let refuse = |lack: NoRole| {
+            self.trust.refusals.note(lack.reason, format_args!("{from}: its certificate {}", lack.why));
+            Refusal::from(lack)
         };
         if let Err(why) = self.role().map_err(refuse) {
             let line = timeout(REFUSED_TIMEOUT, read_line(&mut read)).await??.unwrap_or_default();
@@ -130,12 +120,11 @@ impl Holder {
                     return server.send(Rights::Nothing, with_kind(kinds, why.into()), &mut write).await;
                 }
             };
-            let (rights, asker) = match role {
-                ClientRole::Viewer => (Rights::Look, None),
-                ClientRole::Host => (Rights::Look, Some(Asker::Host(self.name.clone()))),
-                ClientRole::Provisioner => (Rights::Change, Some(Asker::Provisioner(self.name.clone()))),
-                ClientRole::Operator => (Rights::Change, None),
+            let rights = match role {
+                ClientRole::Viewer | ClientRole::Host => Rights::Look,
+                ClientRole::Provisioner | ClientRole::Operator => Rights::Change,
             };
+            let asker = RoleClient { name: self.name.clone(), key: self.key, role, from };
             let sender = Sender::Remote(self.name.clone(), role, from);
             let request = request.map_err(|error| not_understood(&error));
             let request = request.and_then(|request| self.admit(&server, &sender, role, request));

@@ -6,19 +6,22 @@
 //! [`OTHERS_MAX`] connections.
 
 use std::future::Future;
+use std::net::Shutdown;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request, request};
-use blkrepl_host::task::JoinSet;
+use blkrepl_host::task::{self, JoinSet};
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::audit::{Audit, Sender, describe};
@@ -33,6 +36,8 @@ use crate::listener::Acceptor;
 pub(crate) const CONNECTIONS_MAX: usize = 128;
 /// Limit of concurrent connections of all non-operators together.
 pub(crate) const OTHERS_MAX: usize = 16;
+/// How often a stream or a relay checks that its client still has its rights.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A boxed future of a reply.
 pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Reply> + Send>>;
@@ -44,8 +49,13 @@ pub(super) type Writer = dyn AsyncWrite + Unpin + Send;
 pub(crate) trait AdminApi: Send + Sync + 'static {
     fn handle(&self, request: Request) -> ReplyFuture;
 
-    /// Takes over the connection on which this request was granted.
-    fn relay(&self, _: &request::NbdRelay, _: std::os::unix::net::UnixStream) -> anyhow::Result<()> {
+    /// Takes over the connection on which this request was granted. Drops `running` when the relay has ended.
+    fn relay(
+        &self,
+        _: &request::NbdRelay,
+        _: std::os::unix::net::UnixStream,
+        _running: oneshot::Sender<()>,
+    ) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -190,7 +200,7 @@ impl AdminServer {
     }
 
     async fn connection(
-        &self,
+        self: &Arc<Self>,
         stream: UnixStream,
         caller: &Caller,
         busy: &AtomicBool,
@@ -212,14 +222,17 @@ impl AdminServer {
                 }
                 Err(_) if rights == Rights::Nothing => self.gate.refuse(caller, "an unknown request").into(),
                 Ok(request) if request.is_stream() => {
-                    return self.stream(&request, rights, &mut read, &mut write).await;
+                    return tokio::select! {
+                        end = self.stream(&request, rights, &mut read, &mut write) => end,
+                        () = self.loses(caller, rights) => Ok(()),
+                    };
                 }
                 Ok(request) => {
                     let reply = self.answer(&Sender::Local(caller.clone()), rights, &request, busy).await;
                     if let (Request::NbdRelay(relay), Reply::Ok(_)) = (&request, &reply) {
                         self.send(rights, reply, &mut write).await?;
                         let stream = read.into_inner().reunite(write).map_err(std::io::Error::other)?;
-                        return self.api.relay(relay, stream.into_std()?).map_err(std::io::Error::other);
+                        return self.relay(relay, stream.into_std()?, caller.clone());
                     }
                     reply
                 }
@@ -227,6 +240,33 @@ impl AdminServer {
             };
             self.send(rights, with_kind(kinds, reply), &mut write).await?;
         }
+        Ok(())
+    }
+
+    /// Waits until a caller has less than these rights.
+    async fn loses(&self, caller: &Caller, rights: Rights) {
+        while self.gate.rights(caller).await >= rights {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Starts a relay, which lasts as long as its caller is an operator.
+    fn relay(
+        self: &Arc<Self>,
+        request: &request::NbdRelay,
+        stream: std::os::unix::net::UnixStream,
+        caller: Caller,
+    ) -> std::io::Result<()> {
+        let copy = stream.try_clone()?;
+        let (running, ended) = oneshot::channel();
+        self.api.relay(request, stream, running).map_err(std::io::Error::other)?;
+        let server = Arc::clone(self);
+        task::spawn(async move {
+            tokio::select! {
+                _ = ended => {}
+                () = server.loses(&caller, Rights::Change) => drop(copy.shutdown(Shutdown::Both)),
+            }
+        });
         Ok(())
     }
 
@@ -264,7 +304,7 @@ impl AdminServer {
     pub(super) async fn send(&self, rights: Rights, reply: Reply, write: &mut Writer) -> std::io::Result<()> {
         let volumes = |value: &Value| value["volumes"].as_array().map_or(0, Vec::len);
         let is_long = matches!(&reply, Reply::Ok(value) if volumes(value) > FEW_VOLUMES_MAX);
-        let mut line = blkrepl_host::task::compute(is_long, move || serde_json::to_vec(&reply)).await?;
+        let mut line = task::compute(is_long, move || serde_json::to_vec(&reply)).await?;
         line.push(b'\n');
         if rights != Rights::Change {
             self.gate.answered(line.len());
@@ -400,8 +440,6 @@ fn all_after(mut after: u64, events: &EventLog) -> Vec<blkrepl_api::events::Even
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use blkrepl_api::RefusalBody;
     use blkrepl_api::client::{AdminClient, ask_as};
     use blkrepl_api::events::{EventKind, EventRecord};

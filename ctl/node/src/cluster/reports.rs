@@ -107,6 +107,9 @@ pub(crate) struct OwnReplicas {
     /// The devices of the node's machine that need an operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub troubled_devices: Vec<DeviceTrouble>,
+    /// The clients whose certificate has expired, and that still have an NBD connection to the node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub expired_clients: BTreeSet<String>,
 }
 
 /// What a node knows of the link of a mirror. It is lost when the node stops.

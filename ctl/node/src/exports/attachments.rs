@@ -23,6 +23,7 @@
 
 mod connected;
 pub(crate) mod grants;
+pub(crate) mod revocation;
 pub(crate) mod rollback;
 pub(crate) mod standby;
 
@@ -50,7 +51,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::cluster::calls::payload::ReadingHosts;
 use crate::crowd;
-use crate::events::{EventLog, NewEvent};
+use crate::events::{EventLog, NewEvent, wall_seconds};
 use crate::exports::client_host::applicant_name;
 use crate::volumes::Volumes;
 use connected::{ClientConnection, Connected, Serves};
@@ -142,7 +143,8 @@ impl Attachments {
     fn follow(&self, state: &ClusterState, id: VolumeId) {
         let (record, mut volumes) = (state.volumes.get(&id), self.lock());
         let connected = volumes.entry(id).or_default();
-        let mut keys = connected.revoke(|c| !c.is_allowed(state, id));
+        let wall = wall_seconds();
+        let mut keys = connected.revoke(|c| !c.is_allowed(state, id, wall));
         keys.extend(connected.follow(record, self.cluster.me(), Instant::now()));
         if record.is_some_and(|v| connected.unrecorded(v).is_some()) {
             self.unrecorded.notify_one();
@@ -176,7 +178,10 @@ impl Attachments {
         self.of(volume, |connected| {
             // Read the state with the lock held, so that any later change finds the connection registered.
             let state = self.cluster.state();
-            let record = state.volumes.get(&volume).filter(|_| connection.is_allowed(&state, volume))?;
+            if !connection.is_allowed(&state, volume, wall_seconds()) {
+                return None;
+            }
+            let record = state.volumes.get(&volume)?;
             if connection.writes {
                 connection.tenure =
                     record.lets_in(&connection.client).then(|| record.tenure_of(&connection.client))?;
@@ -224,7 +229,7 @@ fn check_share<'a>(
 }
 
 /// The right of one connection of a client to be served, from its admission to its end.
-struct Ticket {
+pub(crate) struct Ticket {
     attachments: Arc<Attachments>,
     volume: VolumeId,
     key: ClientKey,
@@ -345,7 +350,7 @@ impl WriteGate for WriteRequest {
 
 /// Why a client is limited to reading by its certificate or by its own request; `None` if it is not.
 fn is_reader(state: &ClusterState, volume: VolumeId, applicant: Applicant) -> Option<String> {
-    let access = applicant.key.and_then(|key| state.access(key, volume));
+    let access = applicant.key.and_then(|key| state.access(key, volume, wall_seconds()));
     if access == Some(Access::ReadOnly) {
         return Some("its client is allowed no more".into());
     }
@@ -380,10 +385,10 @@ pub(crate) async fn admit(
     attachments: &Arc<Attachments>,
     volume: VolumeId,
     applicant: Applicant,
-) -> Result<Box<dyn Admission>, ExportRefusal> {
+) -> Result<Ticket, ExportRefusal> {
     grants::reach_reign(attachments, volume).await?;
     if let Some(session) = applicant.session.filter(|session| session.id == standby::MIRROR_SESSION) {
-        return Ok(Box::new(standby::admit(attachments, volume, applicant, session.generation).await?));
+        return standby::admit(attachments, volume, applicant, session.generation).await;
     }
     let state = attachments.cluster.state();
     let is_standby = state.mirror_of(volume).is_some_and(|(_, mirror)| mirror.role.is_standby());
@@ -391,21 +396,21 @@ pub(crate) async fn admit(
         return Err(ExportRefusal::Policy(why));
     }
     if let Some(why) = grants::only_reads(attachments, &state, volume, applicant) {
-        return Ok(Box::new(admit_reader(attachments, volume, applicant, Serves::Granted, why)?));
+        return admit_reader(attachments, volume, applicant, Serves::Granted, why);
     }
     if let Some(why) = is_reader(&state, volume, applicant) {
-        return Ok(Box::new(admit_reader(attachments, volume, applicant, Serves::Live, why)?));
+        return admit_reader(attachments, volume, applicant, Serves::Live, why);
     }
     let give_up = Instant::now() + HOLDER_TIMEOUT;
     loop {
         match try_admit(attachments, volume, applicant).await {
-            Ok(ticket) => return Ok(Box::new(ticket)),
+            Ok(ticket) => return Ok(ticket),
             Err(Turned::Away(refusal)) => return Err(refusal),
             Err(Turned::Held(held)) if Instant::now() < give_up && !held.at_once => {
                 tokio::time::sleep(HOLDER_INTERVAL).await;
             }
             Err(Turned::Held(WaitReply { why, reader: Some(client), .. })) => {
-                return Ok(Box::new(let_read(attachments, volume, applicant, Serves::Live, client, why)?));
+                return let_read(attachments, volume, applicant, Serves::Live, client, why);
             }
             Err(Turned::Held(held)) => return Err(ExportRefusal::Policy(held.why)),
         }
@@ -422,11 +427,11 @@ pub(crate) fn admit_to_snapshot(
     applicant: Applicant,
     snapshot: PointId,
     changes: Vec<Arc<ChangeSet>>,
-) -> Result<Box<dyn Admission>, ExportRefusal> {
+) -> Result<Ticket, ExportRefusal> {
     let mut ticket =
         admit_reader(attachments, volume, applicant, Serves::Snapshot(snapshot), "it is a snapshot".into())?;
     (ticket.snapshot, ticket.changes) = (Some(snapshot), changes);
-    Ok(Box::new(ticket))
+    Ok(ticket)
 }
 
 /// Admits a client that cannot write in any case, for the reason `why`.

@@ -35,8 +35,8 @@ use crate::cluster::Cluster;
 use crate::events::wall_seconds;
 use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
-use attachments::Attachments;
-use local_users::LocalUsers;
+use attachments::{Attachments, revocation};
+use local_users::{LocalClient, LocalUsers};
 use snapshots::Bitmaps;
 
 /// The exports of a node. Until the node has started, every volume is refused, so that the sockets can be bound (and a
@@ -50,6 +50,8 @@ pub(crate) struct NodeExports {
     key: Result<Option<Fingerprint>, ExportRefusal>,
     /// Why the client, a user of this machine, is not served without a certificate.
     stranger: Option<String>,
+    /// The client, if it is on this machine.
+    local: Option<Arc<LocalClient>>,
 }
 
 /// The parts that exist once the control plane runs.
@@ -69,6 +71,7 @@ impl NodeExports {
             users: Arc::new(LocalUsers::new(config)),
             key: Ok(None),
             stranger: None,
+            local: None,
         }
     }
 
@@ -76,10 +79,11 @@ impl NodeExports {
         &self,
         key: Result<Option<Fingerprint>, ExportRefusal>,
         stranger: Option<String>,
+        local: Option<Arc<LocalClient>>,
     ) -> Arc<dyn Exports> {
         let (started, trust, users) =
             (Arc::clone(&self.started), Arc::clone(&self.trust), Arc::clone(&self.users));
-        Arc::new(Self { started, trust, users, key, stranger })
+        Arc::new(Self { started, trust, users, key, stranger, local })
     }
 
     /// Starts to offer the volumes to clients.
@@ -87,6 +91,19 @@ impl NodeExports {
         if self.started.set(Started { cluster, volumes, attachments, bitmaps: Bitmaps::default() }).is_err() {
             tracing::error!("the exports were started twice");
         }
+    }
+
+    /// Closes the connections that lose their right without a change of the cluster state, until the task is dropped.
+    pub(crate) async fn follow_rights(self: Arc<Self>, attachments: Arc<Attachments>) {
+        tokio::join!(
+            revocation::follow_expiries(&attachments),
+            revocation::follow_local_users(&attachments, &self.users, &self.trust)
+        );
+    }
+
+    /// The client, if it is served because of its user.
+    fn local_user(&self) -> Option<Arc<LocalClient>> {
+        if self.key().is_some() { None } else { self.local.clone() }
     }
 
     fn running(&self) -> Result<&Started, ExportRefusal> {
@@ -159,7 +176,7 @@ impl NodeExports {
     }
 
     fn may_use(&self, state: &ClusterState, volume: &VolumeRecord) -> bool {
-        self.key().is_none_or(|key| state.access(key, volume.id).is_some())
+        self.key().is_none_or(|key| state.access(key, volume.id, wall_seconds()).is_some())
     }
 
     /// The volume of an export. A volume that is being filled has only the export of its fill.
@@ -244,18 +261,17 @@ impl Exports for NodeExports {
     }
 
     fn for_client(&self, peer: ClientOrigin, proof: Proof) -> Option<Arc<dyn Exports>> {
-        Some(self.view(self.identify(peer, proof), self.stranger.clone()))
+        Some(self.view(self.identify(peer, proof), self.stranger.clone(), self.local.clone()))
     }
 
     fn for_local<'a>(&'a self, socket: LocalSocket<'a>) -> Looking<'a> {
         Box::pin(async move {
             // Until the node has started, always check the user: the cluster state may be newer than the node's TLS
             // files.
-            if self.started.get().is_some() && !self.trust.checks_local_users() {
-                return None;
-            }
-            let why = self.users.check(socket).await.err()?;
-            Some(self.view(Ok(None), Some(why.text)))
+            let is_checked = self.started.get().is_none() || self.trust.checks_local_users();
+            let client = Arc::new(LocalClient::of(socket));
+            let refusal = if is_checked { self.users.check(&client).await.err() } else { None };
+            Some(self.view(Ok(None), refusal.map(|why| why.text), Some(client)))
         })
     }
 
@@ -358,8 +374,11 @@ impl Exports for NodeExports {
         let admitting = self.node().and_then(|node| {
             let volume = self.find(&node.cluster.state(), name)?.id;
             let attachments = Arc::clone(&node.attachments);
+            let user = self.local_user();
             // Run the admission as its own task, so that a client that hangs up does not leave it half done.
-            Ok(task::spawn(async move { attachments::admit(&attachments, volume, client).await }))
+            Ok(task::spawn(async move {
+                attachments::admit(&attachments, volume, client).await.map(|ticket| ticket.for_user(user))
+            }))
         });
         Box::pin(async move {
             let ended =
@@ -378,6 +397,7 @@ impl Exports for NodeExports {
         let client = Applicant { key: self.key(), ..client };
         let volume = self.node().and_then(|node| Ok(self.find_any(&node.cluster.state(), name)?.id));
         let (started, since) = (Arc::clone(&self.started), since.to_vec());
+        let user = self.local_user();
         Box::pin(async move {
             let gone = || ExportRefusal::Policy("the volume has stopped on this node; try again".into());
             let (volume, node) = (volume?, started.get().ok_or_else(gone)?);
@@ -386,7 +406,9 @@ impl Exports for NodeExports {
             for since in since {
                 changes.push(node.bitmaps.get(volume, &handle, since, snapshot).await?);
             }
-            attachments::admit_to_snapshot(&node.attachments, volume, client, snapshot, changes)
+            let ticket =
+                attachments::admit_to_snapshot(&node.attachments, volume, client, snapshot, changes)?;
+            Ok(ticket.for_user(user))
         })
     }
 }

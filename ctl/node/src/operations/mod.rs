@@ -47,7 +47,7 @@ use crate::backups::jobs::Jobs;
 use crate::cluster::Cluster;
 use crate::cluster::reports::{OwnReplica, OwnReplicas};
 use crate::events::EventLog;
-use crate::exports::attachments::Attachments;
+use crate::exports::attachments::{Attachments, revocation};
 use crate::notify::Notifier;
 use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
@@ -136,6 +136,7 @@ impl Operations {
             run: Some(self.cluster.incarnation()),
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
             troubled_devices: crate::lock(&self.cluster.troubled_devices).clone(),
+            expired_clients: revocation::expired_clients(&self.attachments),
             capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),

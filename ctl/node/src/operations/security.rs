@@ -1,6 +1,7 @@
 //! `secure`: the change-over of a cluster to TLS.
 
 pub(crate) mod certificates;
+pub(crate) mod confirm;
 pub(crate) mod rotate;
 
 use std::collections::BTreeMap;
@@ -80,7 +81,7 @@ pub(crate) async fn check_local_users(ops: &Arc<Operations>) -> Result<Done, Ref
         ops.cluster.submit(ClusterOp::Security(SecurityOp::CheckLocalUsers)).await?;
     }
     let text = "without a certificate, a node serves only its operators, and the users in `nbd.local_users` of its \
-                node.toml. Connections that are open go on";
+                node.toml. Within seconds it closes the connections of all other users";
     Ok(Done::of_cluster(text.into()))
 }
 

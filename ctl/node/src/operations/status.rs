@@ -18,6 +18,7 @@ use blkrepl_api::health::{Risk, judge_with_record};
 use blkrepl_api::services::ServiceState;
 use blkrepl_api::{MissingView, Refusal, StatusView};
 use blkrepl_cluster::health::FindingKey;
+use blkrepl_cluster::security::ClientRole;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::task::{self, JoinSet};
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Operations;
 use crate::cluster::Cluster;
-use crate::cluster::asker::{self, Asker};
+use crate::cluster::asker::{self, RoleClient};
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::pages::Scope;
 use crate::cluster::reports::OwnReplicas;
@@ -90,7 +91,7 @@ pub(crate) async fn of_asker(ops: &Arc<Operations>, names: Option<&[String]>) ->
     if names.is_none() {
         view.hosts = ops.heartbeats.view(&state);
     }
-    if let Some(Asker::Host(own)) = asker::current() {
+    if let Some(RoleClient { name: own, role: ClientRole::Host, .. }) = asker::current() {
         view.hosts.retain(|host| host.name == own);
     }
     view

@@ -135,7 +135,7 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let volumes = args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect();
     let role = args.role.or(old.as_ref().and_then(|old| old.role));
     let request = ClientAdd { client: name.clone(), volumes, valid_s: args.valid, replace, role, public_key };
-    files::issue(invocation, &request, old.is_none(), &dir, "--dir")?;
+    let notes = files::issue(invocation, &request, old.is_none(), &dir, "--dir")?;
     let volume = args.volume.first().map_or("VOLUME", String::as_str);
     let there = match role {
         Some(ClientRole::Host) => "blkrepl client heartbeat --admin DIR".into(),
@@ -147,5 +147,5 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     };
     let how = if key.is_some() { "beside its client-key.pem" } else { "and to no other" };
     let text = format!("wrote {shown}; move it to the machine of {name}, {how}. There:\n  {there}");
-    Ok(Added { client: name.clone(), dir, text })
+    Ok(Added { client: name.clone(), dir, text: [vec![text], notes].concat().join("\n") })
 }

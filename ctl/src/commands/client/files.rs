@@ -29,14 +29,14 @@ pub(crate) fn holds_certificates(dir: &Path) -> bool {
 }
 
 /// Sends the request, and writes the client's files to `dir`, which the option `flag` has named. `is_new`: the cluster
-/// does not have the client.
+/// does not have the client. Returns the node's notes for the operator.
 pub(crate) fn issue(
     admin: &Admin,
     request: &ClientAdd,
     is_new: bool,
     dir: &Path,
     flag: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
     let (path, shown) = (dir.join(UNFINISHED), dir.display());
     let (had_dir, had_mark) = (dir.exists(), path.exists());
     let unwritable = || format!("cannot write to {shown}; name another directory with {flag}");
@@ -58,7 +58,8 @@ pub(crate) fn issue(
         }
     })?;
     let written = write(dir, &files).and_then(|()| durable::remove(&path));
-    written.with_context(|| format!("cannot write to {shown}; fix that, and repeat the command"))
+    written.with_context(|| format!("cannot write to {shown}; fix that, and repeat the command"))?;
+    Ok(files.notes)
 }
 
 /// Writes a client's files, its key last.

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL, record};
-    use crate::state::security::{Access, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
+    use crate::state::security::{Access, ClientRole, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
     use crate::state::{NodeAddrs, NodeKind, StoreId};
 
     fn key(number: u64) -> Fingerprint {
@@ -153,15 +153,25 @@ mod tests {
         c
     }
 
-    fn add(name: &str, number: u64, access: Option<Access>, replace: bool) -> ClusterOp {
-        let client = ClientRecord {
+    const WRITES: Option<Access> = Some(Access::ReadWrite);
+
+    fn client(number: u64, access: Option<Access>) -> ClientRecord {
+        ClientRecord {
             role: None,
             key: key(number),
             expires: None,
             signed_by: None,
             volumes: access.map(|a| (VOL, a)).into_iter().collect(),
-        };
+        }
+    }
+
+    fn add(name: &str, number: u64, access: Option<Access>, replace: bool) -> ClusterOp {
+        let client = client(number, access);
         ClusterOp::Security(SecurityOp::AddClient { name: name.into(), client, replace })
+    }
+
+    fn add_as(name: &str, client: ClientRecord) -> ClusterOp {
+        ClusterOp::Security(SecurityOp::AddClient { name: name.into(), client, replace: false })
     }
 
     fn invite(name: &str) -> ClusterOp {
@@ -237,17 +247,40 @@ mod tests {
         c.must(invite("n4"));
         assert!(c.refused(switch(101, false)).contains("client db"));
         c.refused(switch(102, true));
-        let client = ClientRecord {
-            role: None,
-            key: key(11),
-            expires: None,
-            volumes: [].into(),
-            signed_by: Some(key(101)),
-        };
+        let client = ClientRecord { signed_by: Some(key(101)), ..client(11, None) };
         c.must(ClusterOp::Security(SecurityOp::AddClient { name: "db".into(), client, replace: true }));
         c.must(switch(101, false));
         assert_eq!(c.state.invitations[&NodeId(4)].expires, 0, "its token names the old authority");
         assert_eq!(c.state.security.as_ref().map(|now| (now.authority, now.next)), Some((key(101), None)));
+    }
+
+    #[test]
+    fn a_forced_switch_ends_the_access_of_the_clients_that_it_leaves_behind() {
+        let mut c = secured();
+        c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+        let access = |c: &Cluster, number| c.state.access(key(number), VOL, 0);
+        for (number, next) in [(10, 101), (11, 102)] {
+            let signed_by = c.state.security.as_ref().unwrap().signer();
+            c.must(add_as(&format!("web{number}"), ClientRecord { signed_by, ..client(number, WRITES) }));
+            c.must(ClusterOp::Security(SecurityOp::Rotate(key(next))));
+            assert_eq!(access(&c, number), WRITES, "both authorities count");
+            let renewed = ClientRecord { signed_by: Some(key(next)), ..client(number + 10, WRITES) };
+            c.must(add_as(&format!("new{number}"), renewed));
+            c.must(ClusterOp::Security(SecurityOp::Switch { next: key(next), force: true }));
+            assert_eq!([number, number + 10, 1].map(|key| access(&c, key)), [None, WRITES, WRITES]);
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_certificate_ends_its_role_and_leaves_an_open_connection_its_own_volumes() {
+        let mut c = secured();
+        c.must(ClusterOp::RaiseLevel(Level::FLEET));
+        let role = Some(ClientRole::Operator);
+        c.must(add_as("alice", ClientRecord { role, expires: Some(20), ..client(10, None) }));
+        c.must(add_as("db", ClientRecord { expires: Some(20), ..client(11, WRITES) }));
+        let access = |now| [10, 11].map(|number| c.state.access(key(number), VOL, now));
+        assert_eq!(access(20), [WRITES, WRITES]);
+        assert_eq!(access(21), [None, WRITES]);
     }
 
     #[test]

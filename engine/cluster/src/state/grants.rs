@@ -167,13 +167,18 @@ impl VolumeRecord {
 }
 
 impl ClusterState {
-    /// What the owner of a key may do with a volume: what it is allowed, is granted, or has by its role.
+    /// What a connection with this key may do with a volume: what its client is allowed, is granted, or has by its
+    /// role. A role ends with the certificate. The other rights last for a connection that was open by then.
     #[must_use]
-    pub fn access(&self, key: Fingerprint, volume: VolumeId) -> Option<Access> {
+    pub fn access(&self, key: Fingerprint, volume: VolumeId, now: u64) -> Option<Access> {
         let security = self.security.as_ref()?;
         let Owner::Client(name, client) = security.owner(key)? else { return security.access(key, volume) };
+        if security.has_shut_out(client) {
+            return None;
+        }
         let record = self.volumes.get(&volume)?;
-        match client.role {
+        let role = if client.has_expired(now) { None } else { client.role };
+        match role {
             Some(ClientRole::Operator) => Some(Access::ReadWrite),
             Some(ClientRole::Provisioner) if record.life.owner.as_deref() == Some(name) => {
                 Some(Access::ReadWrite)

@@ -186,6 +186,22 @@ impl Security {
         behind.map(|(name, _)| name.as_str())
     }
 
+    /// True if the authority that has signed this client's certificate is no longer trusted. The record does not name
+    /// the first authority, so its clients pass during a later replacement; only the handshake refuses them then.
+    #[must_use]
+    pub fn has_shut_out(&self, client: &ClientRecord) -> bool {
+        match client.signed_by {
+            Some(signer) => signer != self.authority && Some(signer) != self.next,
+            None => self.rotated && self.next.is_none(),
+        }
+    }
+
+    /// True if this client can no longer connect, although it has not been removed.
+    #[must_use]
+    pub fn has_lapsed(&self, client: &ClientRecord, now: u64) -> bool {
+        client.has_expired(now) || self.has_shut_out(client)
+    }
+
     /// The clients that run unattended, and whose certificate is of an earlier authority, or ends within 14 days.
     pub fn ending_clients(&self, now: u64) -> impl Iterator<Item = &String> {
         let is_ending = move |client: &ClientRecord| {

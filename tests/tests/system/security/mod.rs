@@ -4,6 +4,7 @@ mod change_over;
 mod clients;
 mod local_users;
 mod nodes;
+mod revocations;
 mod rights;
 
 use std::path::Path;

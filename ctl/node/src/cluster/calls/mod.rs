@@ -350,6 +350,13 @@ calls! {
         refusal: Plain,
     }
 
+    /// Close all connections that the cluster state at this index forbids. Say whether that was done in time.
+    Enforce { index: LogIndex } -> bool {
+        call: [NodeCall::Enforce(index)],
+        answer: |is_done| [NodeAnswer::Enforced(is_done)],
+        refusal: Never,
+    }
+
     /// Close the connections of a client host to a volume that you serve, though it is not attached.
     Dismiss { volume: VolumeId, client: String } -> () {
         call: [NodeCall::Dismiss { volume, client }],

@@ -203,6 +203,7 @@ fn calls_about_a_volume_keep_their_lines() {
     check(LeadersIndex {}, r#""LeadersIndex""#, r#"{"Index":7}"#);
     check(Writers { volume }, r#"{"Writers":{"volume":$VOLUME}}"#, r#"{"Writers":["app"]}"#);
     check(Heartbeats { hosts: ["a".into()].into() }, r#"{"Heartbeats":["a"]}"#, r#"{"Silent":{"b":7}}"#);
+    check(Enforce { index: LogIndex(7) }, r#"{"Enforce":7}"#, r#"{"Enforced":true}"#);
     check(Vacate { volume }, r#"{"Vacate":{"volume":$VOLUME}}"#, r#""Ok""#);
     check(
         Readers { volume, only: None },

@@ -15,6 +15,8 @@ use blkrepl_reactor::{ClientKey, CloseReason};
 use blkrepl_snapshots::PointId;
 use tokio::time::Instant;
 
+use crate::exports::local_users::LocalClient;
+
 /// How long a disconnected client stays attached, so that it can reconnect, after the primary has changed, has
 /// restarted, or has closed the client's connections.
 pub(super) const ATTACHMENT_GRACE: Duration = Duration::from_secs(60);
@@ -86,6 +88,8 @@ pub(super) struct ClientConnection {
     pub(super) revoked: bool,
     /// The key of the client's certificate, and the access that this key must be allowed.
     pub(super) needs: Option<(Fingerprint, Access)>,
+    /// The client, if it is served as a user of this machine.
+    pub(super) user: Option<Arc<LocalClient>>,
     pub(super) serves: Serves,
 }
 
@@ -112,13 +116,14 @@ impl ClientConnection {
             outdated: false,
             revoked: false,
             needs: None,
+            user: None,
             serves: Serves::Live,
         }
     }
 
     /// True if the connection has no certificate, or its certificate still allows the access that it was admitted for,
-    /// and if the volume's grants and its role in a mirror allow the connection.
-    pub(super) fn is_allowed(&self, state: &ClusterState, volume: VolumeId) -> bool {
+    /// and if the volume's grants and its role in a mirror allow the connection. `wall`: the seconds since 1970.
+    pub(super) fn is_allowed(&self, state: &ClusterState, volume: VolumeId, wall: u64) -> bool {
         let record = state.volumes.get(&volume);
         let fits_grants = record.is_none_or(|record| match self.serves {
             Serves::Live => self.only_reads || record.grant_bars(&self.client).is_none(),
@@ -135,7 +140,7 @@ impl ClientConnection {
         };
         fits_grants
             && fits_role
-            && self.needs.is_none_or(|(key, needed)| state.access(key, volume) >= Some(needed))
+            && self.needs.is_none_or(|(key, needed)| state.access(key, volume, wall) >= Some(needed))
     }
 
     /// True if a writing client session must reconnect to learn the volume's current tenure. Otherwise its device would
@@ -163,7 +168,15 @@ impl Connected {
         self.connections.get(&key).filter(|connection| !connection.revoked)
     }
 
-    fn all(&self) -> impl Iterator<Item = &ClientConnection> {
+    /// Notes the local user for whose sake the connection `key` is served.
+    pub(super) fn set_user(&mut self, key: ClientKey, user: Arc<LocalClient>) {
+        if let Some(connection) = self.connections.get_mut(&key) {
+            connection.user = Some(user);
+        }
+    }
+
+    /// The connections that have not been revoked.
+    pub(super) fn all(&self) -> impl Iterator<Item = &ClientConnection> {
         self.connections.values().filter(|connection| !connection.revoked)
     }
 

@@ -16,7 +16,7 @@ use crate::events::NewEvent;
 use crate::exports::client_host::applicant_name;
 
 /// How often [`fence`] looks whether the reactor has closed the connections.
-const CLOSED_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const CLOSED_INTERVAL: Duration = Duration::from_millis(1);
 const REIGN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the cluster state has reached the replica's reign, and so has all grants from before it [R37]. A replica

@@ -11,6 +11,7 @@ use blkrepl_cluster::security::{Access, ClientRecord, SecurityOp};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_tls::{Key, PublicKey, Subject};
 
+use super::confirm::confirm;
 use super::{check_key_unused, failed, secured};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::operations::Operations;
@@ -67,11 +68,16 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
     }
     let certificate = authority.certify(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    let revokes = security.clients.get(&name).is_some_and(|old| {
+        let has_other_role = role.is_some() && role != old.role;
+        old.key != key.fingerprint() || has_other_role || !volumes.is_empty()
+    });
     let client =
         ClientRecord { key: key.fingerprint(), expires, volumes, signed_by: security.signer(), role };
     ops.cluster.submit(ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
+    let notes = if revokes { confirm(ops, |_| true).await } else { Vec::new() };
     let nodes = role.map(|_| remote::addresses(&state)).unwrap_or_default();
-    Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key, nodes })
+    Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key, nodes, notes })
 }
 
 /// Fails unless all these clients exist.
@@ -88,7 +94,8 @@ pub(crate) async fn check_clients(
 
 pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result<Done, Refusal> {
     check_clients(ops, [&name].into_iter()).await?;
-    let text = format!("client {name} is shut out");
-    ops.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name))).await?;
-    Ok(Done::of_cluster(text))
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name.clone()))).await?;
+    let mut lines = vec![format!("client {name} is shut out")];
+    lines.extend(confirm(ops, |_| true).await);
+    Ok(Done::of_cluster(lines.join("\n")))
 }

@@ -12,6 +12,7 @@ use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::NodeId;
 use blkrepl_tls::Key;
 
+use super::confirm::confirm;
 use super::{absent, all_keys, failed, secured, settled};
 use crate::cluster::lookup::check_level;
 use crate::cluster::rpc::CALL_TIMEOUT;
@@ -57,6 +58,9 @@ pub(crate) async fn rotate(ops: &Arc<Operations>, force: bool) -> Result<Done, R
     }
     if !behind.is_empty() {
         text += &format!("\nshut out until they get new certificates: {behind}");
+        for line in confirm(ops, |_| true).await {
+            text += &format!("\n{line}");
+        }
     }
     if state.security.as_ref().is_some_and(|security| !security.clients.is_empty()) {
         let file = ops.config.dir.join("tls/ca-cert.pem");

@@ -17,6 +17,7 @@ use blkrepl_api::{
     GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
 };
 use blkrepl_cluster::health::{FindingKey, FindingKind, Subject};
+use blkrepl_cluster::security::Security;
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::SitedReplica;
@@ -61,7 +62,7 @@ impl Gathered<'_> {
                 on: security.required,
                 authority: Some(security.authority.to_string()),
                 next_authority: security.next.map(|next| next.to_string()),
-                ending_clients: security.ending_clients(self.now).cloned().collect(),
+                ending_clients: self.ending_clients(security),
                 ..TlsView::default()
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
@@ -74,6 +75,11 @@ impl Gathered<'_> {
             missing: Vec::new(),
             health: None,
         }
+    }
+
+    fn ending_clients(&self, security: &Security) -> Vec<String> {
+        let connected = self.answers.values().flat_map(|answer| &answer.expired_clients);
+        BTreeSet::from_iter(security.ending_clients(self.now).chain(connected)).into_iter().cloned().collect()
     }
 
     fn node(&self, n: &NodeRecord) -> NodeView {

@@ -16,6 +16,7 @@ use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
+use crate::operations::security::confirm::confirm;
 use crate::operations::status::status_of_members;
 
 /// Changes all that the request names, or nothing. Fails if another change of the volume's config came first.
@@ -48,7 +49,11 @@ pub(crate) async fn set(
     for (kind, text) in told.iter().filter_map(|(kind, text)| Some((kind.clone()?, text))) {
         ops.events.record(Some(name), NewEvent::new(kind, text.clone()));
     }
-    Ok(done(&ops.cluster, volume, Vec::from_iter(told.into_iter().map(|(_, text)| text)).join("; ")))
+    let mut texts = Vec::from_iter(told.into_iter().map(|(_, text)| text));
+    if spec.allow.is_some() || spec.owner.is_some() {
+        texts.extend(confirm(ops, |other| other.id == volume).await);
+    }
+    Ok(done(&ops.cluster, volume, texts.join("; ")))
 }
 
 /// A sentence for each part of a change, with the kind of its event if it gets one.
