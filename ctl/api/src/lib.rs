@@ -14,6 +14,7 @@
 //!                           the types of one topic each, and their texts
 //! spec, differences         the description of a volume; how something that exists differs from its description
 //! protection, backups       a volume's snapshots and its backups, as part of a status
+//! issued                    what an operator on another machine has handed out
 //! hosts, heartbeat          which hosts send their heartbeat; sends it
 //! devices                   what is wrong with the block devices of a machine
 //! changes                   the stream of `volume watch`
@@ -56,6 +57,7 @@ pub mod heartbeat;
 pub mod history;
 pub mod hosts;
 pub mod intent;
+pub mod issued;
 pub mod labels;
 pub mod mirrors;
 pub mod notify;

@@ -286,7 +286,7 @@ prop_compose! {
         (on, authority, digest) in any::<(bool, Option<String>, Option<String>)>(),
     ) -> StatusView {
         let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on,
-            ending_clients: Vec::new() };
+            ..security::TlsView::default() };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
             requires_backups: false, hosts: Vec::new(), lease_ms: Some(1500),
             health: None, maintenance: None, mirrors: Vec::new() }

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use blkrepl_cluster::security::{Access, ClientRole};
+pub use blkrepl_cluster::security::{Access, ClientRole, Issuer};
 use blkrepl_cluster::{ClusterState, NodeKind};
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use crate::StatusView;
+use crate::issued::Issued;
 use crate::refusal::Refusal;
 use crate::table::table;
 use crate::verify::date;
@@ -33,6 +34,9 @@ pub struct TlsView {
     /// client that is still connected after the end of its certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ending_clients: Vec<String>,
+    /// What is still valid of each operator whose own certificate has expired, or is of a replaced authority.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outlasting: Vec<Issued>,
 }
 
 /// A join token that is still valid. Its secret is stored nowhere.
@@ -118,6 +122,9 @@ pub struct ClientView {
     /// Which requests it may send; absent if it only uses NBD.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClientRole>,
+    /// Who has asked for its certificate; absent if that was before feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued_by: Option<Issuer>,
 }
 
 impl ClientView {
@@ -134,6 +141,7 @@ impl ClientView {
                 certificate_ends: client.expires.map(date),
                 volumes: client.volumes.iter().filter_map(named).collect(),
                 role: client.role,
+                issued_by: client.issuer.clone(),
                 old_authority: behind.contains(name.as_str()),
             })
             .collect()
@@ -202,9 +210,15 @@ pub fn list(clients: &[ClientView]) -> String {
             grants(&c.volumes),
             ends.unwrap_or("never").into(),
             c.role.map_or("-".into(), crate::word),
+            match &c.issued_by {
+                None => "-".into(),
+                Some(Issuer::Node) => "a node".into(),
+                Some(Issuer::Client(name)) => name.clone(),
+                Some(Issuer::Removed(name)) => format!("{name} (removed)"),
+            },
         ]
     };
-    table(&["CLIENT", "VOLUMES", "ENDS", "ROLE"], &clients.iter().map(row).collect::<Vec<_>>())
+    table(&["CLIENT", "VOLUMES", "ENDS", "ROLE", "ISSUED BY"], &clients.iter().map(row).collect::<Vec<_>>())
 }
 
 /// The warning for a cluster that does not check local users.

@@ -475,6 +475,7 @@ impl ClusterOp {
             Self::CreateVolume { home: Some(_), .. } => Level::REPLACING,
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
+            Self::Security(SecurityOp::AddClient { client, .. }) if client.issuer.is_some() => Level::ISSUERS,
             Self::Security(SecurityOp::AddClient { client, .. }) if client.role.is_some() => Level::FLEET,
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),

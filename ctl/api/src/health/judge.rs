@@ -147,11 +147,8 @@ impl Judge<'_> {
                 self.add(kind, &mirror.name, text, advice);
             }
         }
-        if !status.tls.ending_clients.is_empty() {
-            let text =
-                format!("the certificate of {} ends soon, or has ended", listed(&status.tls.ending_clients));
-            let advice = "see `blkrepl client list`; `blkrepl client add NAME --replace --valid TIME` issues a new one";
-            self.add(K::ClientCertificate, "", text, advice);
+        for (kind, text, advice) in super::certificates::of_cluster(&status.tls) {
+            self.add(kind, "", text, advice);
         }
         if status.maintenance.is_some() {
             let text = "maintenance mode is on, so no service is restarted or moved".into();

@@ -3,6 +3,7 @@
 //! - `judge` is the only place that decides what is a finding. Every view shows its result;
 //! - `protection`: its rules for snapshots;
 //! - `backups`: its rules for backups, and for a service of which only a part is protected;
+//! - `certificates`: its rules for the certificates of clients;
 //! - `checksums`: its rules for checksums;
 //! - `mirrors`: its rules for mirrors;
 //! - `zones`: its rules for zones;
@@ -10,6 +11,7 @@
 //! - `samples`: a status with each kind of finding, for the tests of the views.
 
 mod backups;
+mod certificates;
 mod checksums;
 mod judge;
 mod mirrors;

@@ -116,6 +116,9 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         }
         K::TwoWriters => volume.grants = from_value(json!({"writers": ["n1", "n2"]})).unwrap(),
         K::ClientCertificate => status.tls.ending_clients.push("web1".into()),
+        K::IssuerExpired => {
+            status.tls.outlasting = from_value(json!([{"by": "alice", "clients": ["ci"]}])).unwrap()
+        }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoKeeper | K::DeviceWaits | K::DeviceWarning => {
             let trouble =

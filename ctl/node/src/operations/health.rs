@@ -83,7 +83,9 @@ async fn signs(ops: &Operations) -> (LogIndex, Vec<(NodeId, Option<bool>)>) {
 
 fn for_the_record(state: &ClusterState, finding: &Finding) -> Option<OpenFinding> {
     let name = finding.subject.clone().unwrap_or_default();
-    let key = state.finding_key(finding.known_kind()?, &name, finding.node.as_deref())?;
+    // A finding that the cluster's level does not know is shown, but cannot be recorded.
+    let kind = finding.known_kind().filter(|kind| kind.level() <= state.level)?;
+    let key = state.finding_key(kind, &name, finding.node.as_deref())?;
     // A finding that was taken from the record keeps the name that its texts have, so that they follow a rename later.
     let kept =
         state.findings.get(&key).filter(|open| key.kind.needs_inventory() && open.text == finding.text);

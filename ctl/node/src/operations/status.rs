@@ -88,6 +88,7 @@ pub(crate) async fn of_asker(ops: &Arc<Operations>, names: Option<&[String]>) ->
         state.volumes.values().filter(|it| asker::sees(it) && names.is_none_or(|all| all.contains(&it.name)));
     let mut view = partial_status(ops, &Vec::from_iter(own.map(|volume| volume.id))).await;
     (view.services, view.mirrors, view.tls.ending_clients) = Default::default();
+    view.tls.outlasting.clear();
     if names.is_none() {
         view.hosts = ops.heartbeats.view(&state);
     }

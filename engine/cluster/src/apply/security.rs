@@ -7,7 +7,7 @@ use super::nodes::check_name;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
-use crate::state::security::{ClientRecord, Security, SecurityOp};
+use crate::state::security::{ClientRecord, ClientRole, Issuer, Security, SecurityOp};
 
 pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Refused> {
     if state.level < Level::SECURITY {
@@ -83,6 +83,12 @@ fn change_clients(
                     "{name} is an address, or the name of an invited node; choose another name"
                 )));
             }
+            // The removal of the issuer has overtaken this command, and could not name its certificate.
+            if let Some(Issuer::Client(issuer)) = &client.issuer
+                && all.get(issuer).is_none_or(|it| it.role != Some(ClientRole::Operator))
+            {
+                return Err(Refused::WrongState(format!("{issuer} is no operator any more")));
+            }
             if let Some(mut old) = all.remove(&name) {
                 if !replace {
                     return Err(Refused::Exists(format!(
@@ -95,7 +101,13 @@ fn change_clients(
             }
             all.insert(name, client);
         }
-        SecurityOp::RemoveClient(name) => drop(all.remove(&name).ok_or_else(|| unknown(&name))?),
+        SecurityOp::RemoveClient(name) => {
+            all.remove(&name).ok_or_else(|| unknown(&name))?;
+            let issuer = Some(Issuer::Client(name.clone()));
+            for client in all.values_mut().filter(|client| client.issuer == issuer) {
+                client.issuer = Some(Issuer::Removed(name.clone()));
+            }
+        }
         SecurityOp::Allow { volume, clients } => {
             for client in all.values_mut() {
                 client.volumes.remove(&volume);
@@ -131,7 +143,7 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL, record};
-    use crate::state::security::{Access, ClientRole, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
+    use crate::state::security::{Access, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
     use crate::state::{NodeAddrs, NodeKind, StoreId};
 
     fn key(number: u64) -> Fingerprint {
@@ -161,6 +173,7 @@ mod tests {
             key: key(number),
             expires: None,
             signed_by: None,
+            issuer: None,
             volumes: access.map(|a| (VOL, a)).into_iter().collect(),
         }
     }
@@ -284,6 +297,28 @@ mod tests {
     }
 
     #[test]
+    fn a_removed_issuer_stays_on_record_and_issues_nothing_more() {
+        let mut c = secured();
+        c.must(ClusterOp::RaiseLevel(Level::ISSUERS));
+        let alice = |number| {
+            add_as("alice", ClientRecord { role: Some(ClientRole::Operator), ..client(number, None) })
+        };
+        let by_alice = |name, number| {
+            add_as(
+                name,
+                ClientRecord { issuer: Some(Issuer::Client("alice".into())), ..client(number, None) },
+            )
+        };
+        assert_eq!(by_alice("ci", 11).level(), Level::ISSUERS);
+        c.must(alice(10));
+        c.must(by_alice("ci", 11));
+        c.must(ClusterOp::Security(SecurityOp::RemoveClient("alice".into())));
+        assert!(c.refused(by_alice("late", 12)).contains("alice is no operator"));
+        c.must(alice(13));
+        assert_eq!(c.state.security.unwrap().clients["ci"].issuer, Some(Issuer::Removed("alice".into())));
+    }
+
+    #[test]
     fn a_client_may_do_what_was_said_last() {
         let mut c = secured();
         c.must(add("db", 10, Some(Access::ReadWrite), false));
@@ -317,8 +352,12 @@ mod tests {
             let volumes = (0..FIRST_GRANTS_MAX / FIRST_CLIENTS_MAX)
                 .map(|n| (VolumeId(u128::MAX - n as u128), Access::ReadWrite));
             let (key, expires) = (key(number as u64), Some(u64::MAX));
-            let client =
-                ClientRecord { role: None, key, expires, volumes: volumes.collect(), signed_by: Some(key) };
+            let client = ClientRecord {
+                expires,
+                volumes: volumes.collect(),
+                signed_by: Some(key),
+                ..client(number as u64, None)
+            };
             security.clients.insert(format!("{number:064}"), client);
         }
         assert!(crate::codec::named_len(&security).unwrap() < crate::codec::BODY_LEN_MAX / 6);

@@ -66,6 +66,24 @@ pub struct ClientRecord {
     /// Which requests it may send; `None` if it only uses NBD.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClientRole>,
+    /// Who has asked for its newest certificate; `None` if that was below [`Level::ISSUERS`](crate::Level::ISSUERS).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<Issuer>,
+}
+
+/// Who has asked for a client's certificate.
+///
+/// Only an operator issues certificates, and no client makes an operator. So no issuer has a client as its own issuer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Issuer {
+    /// A user or program on a node.
+    Node,
+    /// The client with this name, which had the role `operator`.
+    Client(String),
+    /// A client that had this name, and has been removed.
+    Removed(String),
 }
 
 impl ClientRecord {

@@ -2,6 +2,7 @@
 
 mod change_over;
 mod clients;
+mod issuers;
 mod local_users;
 mod nodes;
 mod revocations;

@@ -4,16 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use blkrepl_api::issued::Issued;
 use blkrepl_api::request::ClientAdd;
 use blkrepl_api::security::ClientFiles;
 use blkrepl_api::{Done, Refusal, RefusalKind, remote};
-use blkrepl_cluster::security::{Access, ClientRecord, SecurityOp};
-use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_cluster::security::{Access, ClientRecord, ClientRole, Issuer, SecurityOp};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_tls::{Key, PublicKey, Subject};
 
 use super::confirm::confirm;
 use super::{check_key_unused, failed, secured};
+use crate::cluster::asker;
 use crate::cluster::lookup::{check_level, find_volume};
+use crate::events::wall_seconds;
 use crate::operations::Operations;
 
 /// Longest life of a client's certificate that can be asked for, in seconds.
@@ -68,16 +71,34 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
     }
     let certificate = authority.certify(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-    let revokes = security.clients.get(&name).is_some_and(|old| {
-        let has_other_role = role.is_some() && role != old.role;
-        old.key != key.fingerprint() || has_other_role || !volumes.is_empty()
-    });
+    let old = security.clients.get(&name);
+    let retires_old =
+        old.is_some_and(|old| old.key != key.fingerprint() || role.is_some() && role != old.role);
+    let may_revoke = retires_old || old.is_some() && !volumes.is_empty();
+    let signed_by = security.signer();
     let client =
-        ClientRecord { key: key.fingerprint(), expires, volumes, signed_by: security.signer(), role };
-    ops.cluster.submit(ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
-    let notes = if revokes { confirm(ops, |_| true).await } else { Vec::new() };
+        ClientRecord { key: key.fingerprint(), expires, volumes, signed_by, role, issuer: issuer(&state) };
+    ops.cluster
+        .submit(ClusterOp::Security(SecurityOp::AddClient { name: name.clone(), client, replace }))
+        .await?;
+    let mut notes = if may_revoke { confirm(ops, |_| true).await } else { Vec::new() };
+    if retires_old {
+        notes.extend(left_by(ops, &state, &name));
+    }
     let nodes = role.map(|_| remote::addresses(&state)).unwrap_or_default();
     Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key, nodes, notes })
+}
+
+/// Who asks for a certificate with the present request, if the cluster can record that.
+fn issuer(state: &ClusterState) -> Option<Issuer> {
+    let issuer = asker::client().map_or(Issuer::Node, |client| Issuer::Client(client.name));
+    (state.level >= Level::ISSUERS).then_some(issuer)
+}
+
+/// Lines that name what a client leaves behind, now that it has lost the certificate that it had in the state `before`.
+fn left_by(ops: &Operations, before: &ClusterState, name: &str) -> Vec<String> {
+    let role = before.security.as_ref().and_then(|security| security.clients.get(name)?.role);
+    Issued::by(&ops.state(), name, role == Some(ClientRole::Operator), wall_seconds()).lines()
 }
 
 /// Fails unless all these clients exist.
@@ -94,8 +115,10 @@ pub(crate) async fn check_clients(
 
 pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result<Done, Refusal> {
     check_clients(ops, [&name].into_iter()).await?;
+    let before = ops.state();
     ops.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name.clone()))).await?;
     let mut lines = vec![format!("client {name} is shut out")];
     lines.extend(confirm(ops, |_| true).await);
+    lines.extend(left_by(ops, &before, &name));
     Ok(Done::of_cluster(lines.join("\n")))
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::issued::Issued;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::security::{Security, SecurityOp};
 use blkrepl_cluster::{ClusterOp, Level};
@@ -17,7 +18,7 @@ use super::{absent, all_keys, failed, secured, settled};
 use crate::cluster::lookup::check_level;
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::cluster::{Cluster, calls};
-use crate::events::NewEvent;
+use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 
 /// Replaces the certificate authority. `force`: do so even if clients still have certificates of the old authority.
@@ -58,7 +59,11 @@ pub(crate) async fn rotate(ops: &Arc<Operations>, force: bool) -> Result<Done, R
     }
     if !behind.is_empty() {
         text += &format!("\nshut out until they get new certificates: {behind}");
-        for line in confirm(ops, |_| true).await {
+        let mut lines = confirm(ops, |_| true).await;
+        // An operator may have used the old certificate to get certificates of the new authority.
+        lines
+            .extend(Issued::by_lapsed_operators(&ops.state(), wall_seconds()).iter().flat_map(Issued::lines));
+        for line in lines {
             text += &format!("\n{line}");
         }
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::backups::BackupStatus;
 use blkrepl_api::checksums::ChecksumView;
+use blkrepl_api::issued::Issued;
 use blkrepl_api::protection::{ScheduleStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
@@ -63,6 +64,7 @@ impl Gathered<'_> {
                 authority: Some(security.authority.to_string()),
                 next_authority: security.next.map(|next| next.to_string()),
                 ending_clients: self.ending_clients(security),
+                outlasting: Issued::by_lapsed_operators(self.state, self.now),
                 ..TlsView::default()
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),

@@ -112,6 +112,7 @@ finding_kinds! {
     DeviceWarning = "device_warning", Warn, Node, Fact, "device warning";
     TwoWriters = "two_writers", Warn, Volume, Fact, "two writers";
     ClientCertificate = "client_certificate", Warn, Cluster, Risk, "client certificate ends";
+    IssuerExpired = "issuer_expired", Warn, Cluster, Risk, "issuer expired";
     MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
     MirrorDiffers = "mirror_differs", Warn, Mirror, Fact, "sites differ";
     MirrorFarSite = "mirror_far_site", Warn, Mirror, Fact, "far site in trouble";
@@ -212,6 +213,9 @@ impl FindingKind {
                 | Self::ClientCertificate
         ) {
             return Level::FLEET;
+        }
+        if matches!(self, Self::IssuerExpired) {
+            return Level::ISSUERS;
         }
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
