@@ -37,6 +37,23 @@ pub struct TlsView {
     /// What is still valid of each operator whose own certificate has expired, or is of a replaced authority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outlasting: Vec<Issued>,
+    /// The certificates that several machines use at once, or seem to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_certificates: Vec<SharedCertificate>,
+}
+
+/// A client's certificate that is in use at several places at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SharedCertificate {
+    /// The client's name.
+    pub client: String,
+    /// The IP addresses from which it is used.
+    pub addresses: BTreeSet<String>,
+    /// The volume to which it may write from these addresses; `null` if it sends heartbeats from them.
+    pub volume: Option<String>,
+    /// False if the addresses may be those of one machine.
+    pub is_certain: bool,
 }
 
 /// A join token that is still valid. Its secret is stored nowhere.

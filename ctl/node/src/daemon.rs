@@ -44,7 +44,7 @@ use crate::operations::mirror::runner;
 use crate::operations::node::join;
 use crate::operations::snapshot::scheduler;
 use crate::operations::volume::{reservation, restore, verify};
-use crate::operations::{Operations, balance, clone, health, hosts, reload};
+use crate::operations::{Operations, balance, clone, health, hosts, reload, senders};
 use crate::paths::{Paths, probe};
 use crate::peers::dialer::Dialer;
 use crate::peers::session::{self, PeerGate};
@@ -301,6 +301,7 @@ fn start_tasks(
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
     tasks.spawn(hosts::pass_on(Arc::clone(operations)));
+    tasks.spawn(senders::pass_on(Arc::clone(operations)));
     tasks.spawn(clone::job::follow(Arc::clone(operations)));
     tasks.spawn(health::record(Arc::clone(operations)));
     tasks.spawn(Arc::clone(historian).report());

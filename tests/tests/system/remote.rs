@@ -229,6 +229,34 @@ fn machines_are_admitted_by_their_keys_and_commands_and_heartbeats_outlive_a_nod
 }
 
 #[test]
+fn health_is_critical_while_two_machines_send_heartbeats_with_one_certificate() {
+    with_fleet("shared_certificate", |fleet| {
+        set_up(fleet, &["n1", "n2"])?;
+        add(fleet, "alone", "host")?;
+        fleet.json("n1", "volume grant db --to host")?;
+        let [folder, copy] = ["host", "copy"].map(|name| fleet.home(name).display().to_string());
+        run_ok("cp", &["-a", &folder, &copy], SYNC_LIMIT)?;
+        let mut senders = Vec::new();
+        // One machine may run the command twice. These two begin first, so they would be noticed first.
+        for admin in ["alone/n1", "alone/n2", "host/n1", "copy/n2"] {
+            let mut command = Command::new(blkrepl()?);
+            command.args(["client", "heartbeat", "--admin"]).arg(fleet.home(admin));
+            let log = fleet.home(&format!("beat{}.log", senders.len()));
+            senders.push(Proc::spawn("heartbeat", &mut command, &log)?);
+        }
+        for node in ["n1", "n2"] {
+            let said = wait_for("the finding", SYNC_LIMIT, || {
+                let said = fleet.typed(node, "health")?.stdout;
+                ensure!(said.starts_with("CRITICAL") && said.contains("host (from 127."), "{said}");
+                Ok(said)
+            })?;
+            ensure!(!said.contains("alone"), "{said}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn health_warns_before_the_certificate_of_a_host_ends() {
     with_fleet("ending_certificate", |fleet| {
         set_up(fleet, &["n1"])?;

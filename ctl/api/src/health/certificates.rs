@@ -5,11 +5,37 @@ use std::collections::BTreeSet;
 use super::FindingKind as K;
 use super::words::listed;
 use crate::issued::Issued;
-use crate::security::TlsView;
+use crate::security::{SharedCertificate, TlsView};
+
+/// Such as "web (from 10.0.0.7 and 10.0.0.8)".
+fn used_from(shared: &SharedCertificate) -> String {
+    format!("{} (from {})", shared.client, Vec::from_iter(shared.addresses.iter().cloned()).join(" and "))
+}
+
+/// The finding about a volume, with its text and advice.
+pub(super) fn of_volume(tls: &TlsView, name: &str) -> Option<(K, String, &'static str)> {
+    let shared =
+        tls.shared_certificates.iter().find(|it| !it.is_certain && it.volume.as_deref() == Some(name))?;
+    let text =
+        format!("one certificate may write to volume {name} from several addresses: {}", used_from(shared));
+    let advice =
+        "if these are two machines, stop one, and give each its own certificate with `blkrepl client add`";
+    Some((K::TwoAddresses, text, advice))
+}
 
 /// The findings about the whole cluster, each with its text and advice.
 pub(super) fn of_cluster(tls: &TlsView) -> Vec<(K, String, &'static str)> {
     let mut found = Vec::new();
+    let shared = Vec::from_iter(tls.shared_certificates.iter().filter(|it| it.is_certain).map(used_from));
+    if !shared.is_empty() {
+        let text = format!(
+            "several machines use one certificate, so both may write to its volumes: {}",
+            listed(&shared)
+        );
+        let advice = "stop one of the machines, and check the file systems on that client's volumes. Then give each \
+                      machine its own certificate with `blkrepl client add`";
+        found.push((K::SharedCertificate, text, advice));
+    }
     if !tls.ending_clients.is_empty() {
         let text = format!("the certificate of {} ends soon, or has ended", listed(&tls.ending_clients));
         let advice =

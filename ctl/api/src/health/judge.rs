@@ -345,6 +345,9 @@ impl Judge<'_> {
             );
             self.add(K::TwoWriters, name, text, advice);
         }
+        if let Some((kind, text, advice)) = super::certificates::of_volume(&self.status.tls, name) {
+            self.add(kind, name, text, advice);
+        }
         if let Some(host) = granted.chain(&volume.attached).find(is_silent) {
             let advice = format!(
                 "see that `blkrepl client heartbeat` runs there, and what it says. If the host is gone, type `blkrepl \

@@ -119,6 +119,11 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::IssuerExpired => {
             status.tls.outlasting = from_value(json!([{"by": "alice", "clients": ["ci"]}])).unwrap()
         }
+        K::SharedCertificate | K::TwoAddresses => {
+            let shared = json!({"client": "web1", "addresses": ["10.0.0.7", "10.0.0.8"], "volume": "v00",
+                "is_certain": kind == K::SharedCertificate});
+            status.tls.shared_certificates.push(from_value(shared).unwrap());
+        }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoKeeper | K::DeviceWaits | K::DeviceWarning => {
             let trouble =

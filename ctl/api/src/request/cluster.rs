@@ -56,7 +56,12 @@ pub struct Greeting {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Heartbeat {}
+pub struct Heartbeat {
+    /// A number that is the same for all senders on one machine, and differs between machines; `null`: the sender's IP
+    /// address tells the machines apart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<u32>,
+}
 
 /// Which hosts the asked node misses. It calls no other node, so a driver may ask several times a second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -179,7 +179,7 @@ requests! {
     PatientStatus { wait_ms: _ } -> StatusView, Look(InStatus), AnyNode, Hosts;
     PartialStatus { volumes: _ } -> StatusView, Look(InStatus), AnyNode, Hosts;
     Hello {} -> Greeting, Look(Nowhere), AnyNode, Hosts;
-    Heartbeat {} -> bool, Look(Nowhere), FullNode, Hosts;
+    Heartbeat { machine } -> bool, Look(Nowhere), FullNode, Hosts;
     QuietHosts {} -> HeardHosts, Look(Nowhere), FullNode, Operators;
     Services {} -> Vec<ServiceView>, Look(InServices), AnyNode, Operators;
     Why { volume, node } -> WhyView, Look(Nowhere), AnyNode, Operators;

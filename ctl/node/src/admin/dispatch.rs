@@ -125,7 +125,7 @@ macro_rules! routes {
 routes! { |r, cluster, ops, historian|
     PartialStatus => Ok(of_names(ops, &r.volumes).await),
     Hello => Ok(greeting(cluster)),
-    Heartbeat => hosts::beat(ops),
+    Heartbeat => hosts::beat(ops, r),
     QuietHosts => Ok(hosts::heard(ops)),
     Services => services::list(cluster).await,
     Why => why::why(ops, &r.volume, r.node.as_deref()).await,

@@ -6,7 +6,7 @@ use blkrepl_api::Traffic;
 use blkrepl_api::devices::DeviceTrouble;
 use blkrepl_api::paths::RouteView;
 use blkrepl_api::protection::PointsSummary;
-use blkrepl_api::security::NodeTlsView;
+use blkrepl_api::security::{NodeTlsView, SharedCertificate};
 use blkrepl_api::storage::PlaceView;
 use blkrepl_api::verify::{Summary, Version};
 use blkrepl_cluster::mirrors::Role;
@@ -110,6 +110,9 @@ pub(crate) struct OwnReplicas {
     /// The clients whose certificate has expired, and that still have an NBD connection to the node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub expired_clients: BTreeSet<String>,
+    /// The certificates that may write to a volume on the node from several addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_certificates: Vec<SharedCertificate>,
 }
 
 /// What a node knows of the link of a mirror. It is lost when the node stops.

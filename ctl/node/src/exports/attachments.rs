@@ -26,6 +26,7 @@ pub(crate) mod grants;
 pub(crate) mod revocation;
 pub(crate) mod rollback;
 pub(crate) mod standby;
+pub(crate) mod twins;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -595,7 +596,9 @@ async fn try_admit(
         settle_on(attachments, record, &client, tenure, false).await?;
     }
     let needs = applicant.key.map(|key| (key, Access::ReadWrite));
-    let connection = ClientConnection { needs, ..ClientConnection::new(client.clone(), session, writes) };
+    let origin = Some((applicant.peer, Instant::now()));
+    let connection =
+        ClientConnection { needs, origin, ..ClientConnection::new(client.clone(), session, writes) };
     let Some(key) = attachments.register(volume, connection) else {
         let why = format!("volume {} was detached from {client} just now", record.name);
         return Err(Turned::Held(WaitReply { why, reader: None, at_once: false }));

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::Refusal;
 use blkrepl_api::hosts::{HEARTBEAT_INTERVAL, HostView, SILENT_AFTER_S};
-use blkrepl_api::request::HeardHosts;
+use blkrepl_api::request::{HeardHosts, Heartbeat};
 use blkrepl_cluster::ClusterState;
-use blkrepl_cluster::security::Security;
+use blkrepl_cluster::security::{ClientRole, Security};
 
 use super::Operations;
-use crate::cluster::asker::{self, Asker};
+use crate::cluster::asker::{self, RoleClient};
+use crate::cluster::calls::payload::BeatSender;
 use crate::cluster::calls::{self, Handler};
 use crate::lock;
 
@@ -35,7 +36,7 @@ struct Table {
     listened: Option<Instant>,
 }
 
-fn hosts(state: &ClusterState) -> impl Iterator<Item = &String> {
+pub(super) fn hosts(state: &ClusterState) -> impl Iterator<Item = &String> {
     state.security.iter().flat_map(Security::hosts)
 }
 
@@ -75,12 +76,13 @@ impl Table {
 }
 
 /// Takes the heartbeat of the host that asks.
-pub(crate) fn beat(ops: &Operations) -> Result<bool, Refusal> {
-    let Some(Asker::Host(name)) = asker::current() else {
+pub(crate) fn beat(ops: &Operations, request: &Heartbeat) -> Result<bool, Refusal> {
+    let Some(RoleClient { name, role: ClientRole::Host, from, .. }) = asker::client() else {
         return Err(Refusal::invalid(
             "only a client with the role host sends heartbeats; name its folder with --admin",
         ));
     };
+    ops.senders.note(name.clone(), BeatSender(from, request.machine));
     lock(&ops.heartbeats.0).fresh.insert(name);
     Ok(ops.cluster.has_lease())
 }

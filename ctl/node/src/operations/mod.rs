@@ -26,6 +26,7 @@ pub(crate) mod pools;
 pub(crate) mod reload;
 pub(crate) mod retire;
 pub(crate) mod security;
+pub(crate) mod senders;
 pub(crate) mod services;
 pub(crate) mod snapshot;
 pub(crate) mod status;
@@ -47,7 +48,7 @@ use crate::backups::jobs::Jobs;
 use crate::cluster::Cluster;
 use crate::cluster::reports::{OwnReplica, OwnReplicas};
 use crate::events::EventLog;
-use crate::exports::attachments::{Attachments, revocation};
+use crate::exports::attachments::{Attachments, revocation, twins};
 use crate::notify::Notifier;
 use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
@@ -66,6 +67,7 @@ pub(crate) struct Operations {
     preparations: volume::snapshot_space::Preparations,
     holds: snapshot::Holds,
     heartbeats: hosts::Heartbeats,
+    senders: senders::Senders,
     backup_jobs: Arc<Jobs>,
     links: mirror::Links,
     paged_changes: mirror::PagedChanges,
@@ -98,6 +100,7 @@ impl Operations {
             preparations: volume::snapshot_space::Preparations::default(),
             holds: snapshot::Holds::default(),
             heartbeats: hosts::Heartbeats::default(),
+            senders: senders::Senders::default(),
             backup_jobs: Jobs::new(),
             links: mirror::Links::default(),
             paged_changes: mirror::PagedChanges::default(),
@@ -137,6 +140,7 @@ impl Operations {
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
             troubled_devices: crate::lock(&self.cluster.troubled_devices).clone(),
             expired_clients: revocation::expired_clients(&self.attachments),
+            shared_certificates: twins::shared_certificates(&self.attachments),
             capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),

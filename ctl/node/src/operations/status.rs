@@ -89,6 +89,7 @@ pub(crate) async fn of_asker(ops: &Arc<Operations>, names: Option<&[String]>) ->
     let mut view = partial_status(ops, &Vec::from_iter(own.map(|volume| volume.id))).await;
     (view.services, view.mirrors, view.tls.ending_clients) = Default::default();
     view.tls.outlasting.clear();
+    view.tls.shared_certificates.clear();
     if names.is_none() {
         view.hosts = ops.heartbeats.view(&state);
     }
@@ -219,6 +220,7 @@ async fn complete(
         return (view, sight.state);
     }
     view.hosts = ops.heartbeats.view(&sight.state);
+    view.tls.shared_certificates.extend(ops.senders.view(&sight.state));
     let (losses, state) = (ops.foresight.losses(&sight).await, sight.state);
     let is_long = state.has_many_volumes();
     let judge = move || {

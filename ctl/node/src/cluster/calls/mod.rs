@@ -32,7 +32,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use super::reports::OwnReplicas;
 use payload::{
     Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
-    Remains, ResizeStep, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
+    Remains, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish,
+    VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -347,6 +348,13 @@ calls! {
     Heartbeats { hosts: BTreeSet<String> } -> BTreeMap<String, u64> {
         call: [NodeCall::Heartbeats(hosts)],
         answer: |silent| [NodeAnswer::Silent(silent)],
+        refusal: Plain,
+    }
+
+    /// To the leader: heartbeats have come from these senders. Say which hosts send them from several machines.
+    BeatSenders { hosts: SendersByHost } -> SharedHosts {
+        call: [NodeCall::BeatSenders(hosts)],
+        answer: |shared| [NodeAnswer::SharedHosts(shared)],
         refusal: Plain,
     }
 

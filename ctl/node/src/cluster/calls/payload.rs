@@ -1,6 +1,7 @@
 //! The values that calls and answers carry. Nodes of earlier releases read them, so their JSON must not change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use blkrepl_api::verify::{LastResult, VerifyRun, Version};
@@ -12,6 +13,16 @@ use blkrepl_snapshots::{NewPoint, Origin, PointId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::reports::OwnReplicas;
+
+/// A connection that carries heartbeats: the host's end of it, and the machine that the heartbeats name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct BeatSender(pub SocketAddr, pub Option<u32>);
+
+/// The senders that were heard, by the name of their host.
+pub(crate) type SendersByHost = BTreeMap<String, BTreeSet<BeatSender>>;
+
+/// The hosts whose heartbeats come from several machines, with the addresses of these.
+pub(crate) type SharedHosts = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// A node's report of its own incarnation, lease and replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -203,6 +203,11 @@ fn calls_about_a_volume_keep_their_lines() {
     check(LeadersIndex {}, r#""LeadersIndex""#, r#"{"Index":7}"#);
     check(Writers { volume }, r#"{"Writers":{"volume":$VOLUME}}"#, r#"{"Writers":["app"]}"#);
     check(Heartbeats { hosts: ["a".into()].into() }, r#"{"Heartbeats":["a"]}"#, r#"{"Silent":{"b":7}}"#);
+    check(
+        BeatSenders { hosts: value(r#"{"a":[["10.0.0.7:9",5]]}"#) },
+        r#"{"BeatSenders":{"a":[["10.0.0.7:9",5]]}}"#,
+        r#"{"SharedHosts":{"a":["10.0.0.7","10.0.0.8"]}}"#,
+    );
     check(Enforce { index: LogIndex(7) }, r#"{"Enforce":7}"#, r#"{"Enforced":true}"#);
     check(Vacate { volume }, r#"{"Vacate":{"volume":$VOLUME}}"#, r#""Ok""#);
     check(

@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use super::payload::{
     Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
-    Remains, ResizeStep, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
+    Remains, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish,
+    VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -50,6 +51,7 @@ pub(crate) enum NodeCall {
     Writers { volume: VolumeId },
     Dismiss { volume: VolumeId, client: String },
     Heartbeats(BTreeSet<String>),
+    BeatSenders(SendersByHost),
     Fence { volume: VolumeId, index: LogIndex },
     Enforce(LogIndex),
     Vacate { volume: VolumeId },
@@ -85,6 +87,7 @@ impl NodeCall {
                 | Self::Standing
                 | Self::LeadersIndex
         ) || matches!(self, Self::Heartbeats(hosts) if hosts.is_empty())
+            || matches!(self, Self::BeatSenders(hosts) if hosts.is_empty())
     }
 }
 
@@ -105,6 +108,7 @@ pub(crate) enum NodeAnswer {
     Writers(Vec<String>),
     Readers(ReadingHosts),
     Silent(BTreeMap<String, u64>),
+    SharedHosts(SharedHosts),
     Enforced(bool),
     Admitted(String),
     Growing(Box<Growing>),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use blkrepl_cluster::security::Access;
 use blkrepl_cluster::{Attachment, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Fingerprint, LogIndex, Member, Reign, VolumeId};
+use blkrepl_nbd::ClientOrigin;
 use blkrepl_reactor::{ClientKey, CloseReason};
 use blkrepl_snapshots::PointId;
 use tokio::time::Instant;
@@ -88,6 +89,8 @@ pub(super) struct ClientConnection {
     pub(super) revoked: bool,
     /// The key of the client's certificate, and the access that this key must be allowed.
     pub(super) needs: Option<(Fingerprint, Access)>,
+    /// Where the connection comes from and when it was admitted, unless it can only read.
+    pub(super) origin: Option<(ClientOrigin, Instant)>,
     /// The client, if it is served as a user of this machine.
     pub(super) user: Option<Arc<LocalClient>>,
     pub(super) serves: Serves,
@@ -116,6 +119,7 @@ impl ClientConnection {
             outdated: false,
             revoked: false,
             needs: None,
+            origin: None,
             user: None,
             serves: Serves::Live,
         }

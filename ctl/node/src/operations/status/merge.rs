@@ -65,6 +65,11 @@ impl Gathered<'_> {
                 next_authority: security.next.map(|next| next.to_string()),
                 ending_clients: self.ending_clients(security),
                 outlasting: Issued::by_lapsed_operators(self.state, self.now),
+                shared_certificates: self
+                    .answers
+                    .values()
+                    .flat_map(|it| it.shared_certificates.clone())
+                    .collect(),
                 ..TlsView::default()
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),

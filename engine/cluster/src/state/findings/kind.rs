@@ -77,6 +77,7 @@ finding_kinds! {
     BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
     PinnedSnapshotLost = "pinned_snapshot_lost", Bad, Volume, Fact, "pinned snapshot lost";
+    SharedCertificate = "shared_certificate", Bad, Cluster, Fact, "two machines with one certificate";
     MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites claim to be the source";
     MirrorDiverged = "mirror_diverged", Bad, Mirror, Fact, "mirror diverged";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
@@ -111,6 +112,7 @@ finding_kinds! {
     DeviceWaits = "device_waits", Warn, Node, Fact, "device waits";
     DeviceWarning = "device_warning", Warn, Node, Fact, "device warning";
     TwoWriters = "two_writers", Warn, Volume, Fact, "two writers";
+    TwoAddresses = "two_addresses", Warn, Volume, Risk, "written from two addresses";
     ClientCertificate = "client_certificate", Warn, Cluster, Risk, "client certificate ends";
     IssuerExpired = "issuer_expired", Warn, Cluster, Risk, "issuer expired";
     MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
@@ -214,7 +216,7 @@ impl FindingKind {
         ) {
             return Level::FLEET;
         }
-        if matches!(self, Self::IssuerExpired) {
+        if matches!(self, Self::IssuerExpired | Self::SharedCertificate | Self::TwoAddresses) {
             return Level::ISSUERS;
         }
         if self == Self::NoSentry {
