@@ -51,6 +51,7 @@ use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::{Others, RemoteClient, Secured};
 use crate::peers::tls::{self, Trust, enrol};
 use crate::sentry::Sentry;
+use crate::setup::set_back::{self, FileTimes};
 use crate::volumes::{Volumes, is_full};
 use crate::{admin, descriptors, peers, services};
 
@@ -127,7 +128,9 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     let (clients, remote) = tokio::sync::mpsc::channel(enrol::APPLICANTS_MAX);
     let paths = Paths::default();
     let env = Secured::new(Arc::clone(&trust), paths.clone(), listen, Others { nodes: applied, clients });
+    let files = FileTimes::of(&config.dir);
     let control = start_control(&config, listen.own, os_boot, env).await?;
+    let first_state = control.cluster_state().borrow().clone();
     trust.follow(control.cluster_state(), sockets.nbd_is_outside())?;
     if let Some(path) = sockets.own_nbd.as_ref().filter(|_| trust.checks_local_users()) {
         // The node checks local users itself, so the socket is open to all users.
@@ -150,6 +153,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     );
     let mut tasks = start_tasks(&parts, sockets.peers, sockets.admin, sockets.http, applicants, remote);
     tasks.spawn(exports.follow_rights(Arc::clone(attachments)));
+    tasks.spawn(set_back::tell_if_restored(Arc::clone(cluster), Arc::clone(&events), files, first_state));
     tasks.spawn(reload::at_each(hangup, Arc::clone(operations)));
     let leaving = tokio::sync::watch::Sender::new(false);
     tasks.spawn(services::follow(

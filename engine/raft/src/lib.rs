@@ -42,7 +42,7 @@ pub use node::{
 pub use recover::{RECOVERED_EPOCH_STEP, RecoverReport, RecoveredVolume, recover_force, recover_force_in};
 pub use rpc::{ADMIN_BYTES_MAX, only_votes, removed};
 pub use runtime::{Host, HostTask, enter};
-pub use store::StoreWorker;
+pub use store::{BOOT_FILE, STORE_FILE, StoreWorker};
 
 /// Locks a mutex of the control plane, ignoring poisoning. No code panics while it holds such a mutex, the guarded data
 /// is valid at every step, and no guard is held across an await.

@@ -42,6 +42,8 @@ pub struct RecoverReport {
     pub dropped: Vec<(VolumeId, String)>,
     /// Id and name of each other node of the old cluster. These nodes have to be added again.
     pub nodes_lost: Vec<(NodeId, String)>,
+    /// The state of the new cluster, before the recovery has entered its history.
+    pub state: ClusterState,
 }
 
 /// One volume after a recovery.
@@ -106,12 +108,14 @@ pub fn recover_force_in(
         volumes: Vec::new(),
         dropped: Vec::new(),
         nodes_lost: Vec::new(),
+        state: ClusterState::default(),
     };
     let mut lineages = Vec::new();
     for _ in 0..machine.state.volumes.len() {
         lineages.push(LineageId(random()?));
     }
     rewrite(&mut machine, cluster, store, me, lineages, &mut report);
+    report.state = machine.state.clone();
     tell_history(&mut machine.state, me, &report, env.wall_ms());
     machine
         .state
@@ -337,6 +341,7 @@ mod tests {
             volumes: Vec::new(),
             dropped: Vec::new(),
             nodes_lost: Vec::new(),
+            state: ClusterState::default(),
         };
         rewrite(&mut machine, cluster, store, me, vec![LineageId(9)], &mut report);
         assert_eq!((machine.state.written(VOL, me), machine.state.written(VOL, lost)), (Some(written), None));

@@ -153,6 +153,7 @@ event_kinds! {
     SnapshotSpaceChanged = "snapshot_space_changed", Good;
     LevelRaised = "level_raised", Good;
     Recovered = "recovered", Warn;
+    StateRestored = "state_restored", Warn;
     Critical = "critical", Bad;
     Warning = "warning", Warn;
     Note = "note", Busy;

@@ -12,6 +12,9 @@ use blkrepl_raft::ControlError;
 use blkrepl_storage::durable;
 use serde::Serialize;
 
+use super::set_back::Admitted;
+use crate::events::wall_seconds;
+
 /// Creates a node's store, and returns the store's id.
 ///
 /// # Errors
@@ -49,6 +52,8 @@ pub struct Recovered {
     pub dropped: Vec<String>,
     /// Nodes that belonged to the old cluster and are refused from now on.
     pub nodes_lost: Vec<String>,
+    /// The rights that the new cluster gives, and that the old one may have revoked without this node's knowledge.
+    pub admitted: Admitted,
     /// A summary for the operator.
     pub text: String,
 }
@@ -99,5 +104,15 @@ pub fn recover(config: &NodeConfig, force: bool, rolled_back: bool) -> anyhow::R
             text.push_str(&format!("\n  {}: {what}", names.join(", ")));
         }
     }
-    Ok(Recovered { cluster: report.cluster.to_string(), volumes, not_in_sync, dropped, nodes_lost, text })
+    let admitted = Admitted::by(&report.state, wall_seconds());
+    text += &format!("\n{}", admitted.lines().join("\n  "));
+    Ok(Recovered {
+        cluster: report.cluster.to_string(),
+        volumes,
+        not_in_sync,
+        dropped,
+        nodes_lost,
+        admitted,
+        text,
+    })
 }

@@ -4,6 +4,7 @@ pub mod again;
 mod extras;
 pub mod init;
 mod rejoin;
+pub mod set_back;
 pub mod uninit;
 mod unit;
 mod watchdog;

@@ -16,7 +16,7 @@ use crate::run::Invocation;
 /// cluster.
 ///
 /// Afterwards all services are stopped, and maintenance mode is off. Volumes without a replica on this node are
-/// dropped.
+/// dropped. The command lists the clients and other rights whose revocation this node may have missed.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     (

@@ -36,7 +36,9 @@ pub use worker::StoreWorker;
 pub(super) use worker::{Closed, StoreHandle};
 
 /// File name of the store.
-const STORE_FILE: &str = "control.redb";
+pub const STORE_FILE: &str = "control.redb";
+/// The file beside the store that each start replaces.
+pub const BOOT_FILE: &str = boot::FILE;
 /// File name of the store while it is being created.
 const STORE_FILE_NEW: &str = "control.redb.new";
 

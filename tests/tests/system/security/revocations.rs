@@ -1,11 +1,13 @@
 //! A right that is taken away ends on every route, also on the connections that are open.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
+use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::remote::{Remote, add};
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
@@ -99,6 +101,47 @@ fn a_node_that_has_missed_a_removal_is_named_and_runs_no_command_of_that_client(
         let reply = alice.reply()?;
         ensure!(reply["ok"].is_null() && fleet.json("n1", "client list")? == json!([]), "{reply}");
         ensure!(said.contains("n3 has not confirmed this") && !said.contains("n1 has"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_state_that_is_set_back_names_the_rights_that_may_have_been_revoked() {
+    with_fleet("revocation_undone", |fleet| {
+        found(fleet, &["n1"])?;
+        add_with(fleet, "web", "--role host")?;
+        fleet.json("n1", "volume set db --sharing exclusive")?;
+        fleet.json("n1", "volume grant db --to web")?;
+        fleet.json("n1", "node add n9")?;
+        let [home, copy] = ["n1", "copy"].map(|name| fleet.home(name).display().to_string());
+        fleet.end("n1", Signal::TERM)?;
+        run_ok("cp", &["-a", &home, &copy], LIMIT)?;
+        fleet.serve("n1")?;
+        wait_for("the removal", SYNC_LIMIT, || fleet.json("n1", "client remove web"))?;
+        fleet.end("n1", Signal::TERM)?;
+        ensure!(!fs::read_to_string(fleet.home("n1.log"))?.contains("may be undone"), "a restart warns");
+
+        fs::remove_dir_all(&home)?;
+        fs::rename(&copy, &home)?;
+        fleet.serve("n1")?;
+        let names = |said: &str| {
+            ["may be undone", "clients: web (", "db is granted to web", "secure --rotate"]
+                .iter()
+                .all(|words| said.contains(words))
+        };
+        // Some file systems do not say when a file was created.
+        if fs::metadata(&home)?.created().is_ok() {
+            wait_for("the warning", SYNC_LIMIT, || {
+                let said = fleet.running["n1"].output();
+                ensure!(names(&said) && said.contains("join tokens: n9"), "{said}");
+                Ok(())
+            })?;
+        }
+        fleet.end("n1", Signal::TERM)?;
+        let config = format!("{home}/node.toml");
+        let said =
+            fleet.run(&["cluster", "recover", "--config", &config, "--force", "--rolled-back"])?.ok()?.stdout;
+        ensure!(names(&said) && !said.contains("n9"), "{said}");
         Ok(())
     });
 }
