@@ -216,7 +216,8 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
         ensure!(answers(connect(addr("peer")?)?, &removed, &first_message("peer", 2))?, "it is a member");
         let stolen = fleet.home("stolen").display().to_string();
         run_ok("cp", &["-a", &home.join("tls").to_string_lossy(), &stolen], FAILOVER_LIMIT)?;
-        fleet.ask("db1", &["node", "remove", "db3", "--lost"])?.ok()?;
+        let said = fleet.ask("db1", &["node", "remove", "db3", "--lost"])?.ok()?.stdout;
+        ensure!(said.contains("secure --rotate"), "{said}");
         fleet.ask("db1", &["node", "remove", "db2"])?.ok()?;
         db1.refuses("removed_node", || {
             ensure!(

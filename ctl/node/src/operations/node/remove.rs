@@ -78,7 +78,7 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &NodeRemove) -> Resul
     if let Some(step) = batch::sum_up(batch::run(tokio::time::Instant::now(), removals).await)? {
         return Ok(step.going());
     }
-    leave(ops, &state, id, name).await
+    leave(ops, &state, id, name, terms.lost).await
 }
 
 /// The volumes that have a replica on a node, sorted by name.
@@ -114,7 +114,13 @@ async fn check_removal(
 
 /// Takes one of the last steps in removing a node that has no replicas: its services move away, another node takes over
 /// its vote, and then the cluster forgets the node.
-async fn leave(ops: &Arc<Operations>, state: &ClusterState, id: NodeId, name: &str) -> Result<Done, Refusal> {
+async fn leave(
+    ops: &Arc<Operations>,
+    state: &ClusterState,
+    id: NodeId,
+    name: &str,
+    lost: bool,
+) -> Result<Done, Refusal> {
     if state.duties.get(&id) != Some(&Duty::Leaving) {
         ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) }).await?;
         return Ok(Done::of_cluster(format!("{name} is being taken out")).going());
@@ -133,9 +139,16 @@ async fn leave(ops: &Arc<Operations>, state: &ClusterState, id: NodeId, name: &s
     ops.cluster.submit(ClusterOp::RemoveNode { node: id }).await?;
     let text = format!("{name} is no longer part of the cluster");
     ops.events.record(None, NewEvent::new(EventKind::NodeRemoved, text.clone()));
+    // A node that runs deletes its keys when it learns of its removal.
+    let keeps_authority = lost && state.security.is_some() && !state.only_votes(id);
+    let warning = keeps_authority.then(|| {
+        "It has the key of the certificate authority; if its disk may be in the wrong hands, type `blkrepl secure \
+         --rotate`"
+            .into()
+    });
     let state = ops.state();
     let sentences: Vec<String> =
-        [Some(text), single_copies(&state), meaning(&state)].into_iter().flatten().collect();
+        [Some(text), warning, single_copies(&state), meaning(&state)].into_iter().flatten().collect();
     Ok(Done::of_cluster(sentences.join(". ")))
 }
 
@@ -174,5 +187,5 @@ pub(crate) async fn replace(ops: &Arc<Operations>, request: &NodeReplace) -> Res
         return Ok(step.going());
     }
     services::pass_on(&ops.cluster, old, by).await?;
-    leave(ops, &state, id, old).await
+    leave(ops, &state, id, old, terms.lost).await
 }
