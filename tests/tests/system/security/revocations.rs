@@ -70,10 +70,18 @@ fn a_forced_rotation_closes_every_connection_of_the_clients_that_it_shuts_out() 
 fn a_role_ends_with_its_certificate_and_health_names_a_client_that_stays_connected() {
     with_fleet("revoked_by_time", |fleet| {
         found(fleet, &["n1"])?;
-        add_with(fleet, "web", "--volume db --valid 4s")?;
+        add_with(fleet, "web", "--volume db")?;
+        add(fleet, "alice", "operator")?;
         let mut web = connect(fleet, "web", "db")?;
-        add_with(fleet, "alice", "--role operator --valid 4s")?;
-        connect(fleet, "alice", "db")?.wait_closed(LIMIT)?;
+        let mut alice = connect(fleet, "alice", "db")?;
+        // The same keys get an end only now, so that a slow machine has the time to connect.
+        for name in ["web", "alice"] {
+            let key = fleet.home(name).join("client-key.pem");
+            let public = fleet.home("key.pub");
+            fs::write(&public, fleet.run(&["client", "key", &key.to_string_lossy()])?.ok()?.stdout)?;
+            add_with(fleet, name, &format!("--replace --valid 1s --public-key {}", public.display()))?;
+        }
+        alice.wait_closed(LIMIT)?;
         web.write(0, &[1; 4096])?;
         let said = fleet.typed("n1", "health")?.stdout;
         ensure!(said.contains("the certificate of web ends soon, or has ended"), "{said}");
