@@ -75,7 +75,7 @@ impl Level {
     pub const SHORTER_LEASES: Self = Self::LEFTOVERS;
     /// Volumes have grants, nodes have zones, and replicas move between nodes.
     pub const FLEET: Self = Self::LEFTOVERS;
-    /// The cluster records who has issued each client's certificate, and the findings about certificates in wrong hands.
+    /// The cluster records who has issued each client's certificate, and findings about shared certificates.
     pub const ISSUERS: Self = Self(13);
     /// The standby of a mirror records by which point the source can prove that it has not gone back in time.
     pub const MIRROR_PROOFS: Self = Self::ISSUERS;

@@ -49,7 +49,8 @@ pub(super) fn of_cluster(tls: &TlsView) -> Vec<(K, String, &'static str)> {
         let text = format!(
             "the certificate of {operators} has ended, but may have issued access that lasts: {left}"
         );
-        let advice = "renew that operator's certificate, or type `blkrepl client remove NAME`, which lists what it leaves";
+        let advice =
+            "renew that certificate, or type `blkrepl client remove NAME`, which lists what it leaves";
         found.push((K::IssuerExpired, text, advice));
     }
     found

@@ -115,15 +115,8 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
                 vec![HostView { name: volume.attached.insert("web1".into()).clone(), silent_s: Some(9) }];
         }
         K::TwoWriters => volume.grants = from_value(json!({"writers": ["n1", "n2"]})).unwrap(),
-        K::ClientCertificate => status.tls.ending_clients.push("web1".into()),
-        K::IssuerExpired => {
-            status.tls.outlasting = from_value(json!([{"by": "alice", "clients": ["ci"]}])).unwrap()
-        }
-        K::SharedCertificate | K::TwoAddresses => {
-            let shared = json!({"client": "web1", "addresses": ["10.0.0.7", "10.0.0.8"], "volume": "v00",
-                "is_certain": kind == K::SharedCertificate});
-            status.tls.shared_certificates.push(from_value(shared).unwrap());
-        }
+        K::ClientCertificate | K::IssuerExpired => doubt(kind, status),
+        K::SharedCertificate | K::TwoAddresses => doubt(kind, status),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoKeeper | K::DeviceWaits | K::DeviceWarning => {
             let trouble =
@@ -182,6 +175,20 @@ fn backups(kind: K) -> crate::backups::BackupStatus {
     status.targets[0].holding.damage = (kind == K::BackupDamaged).then(|| "a file is missing".into());
     status.targets[0].runs.last.take_if(|_| kind == K::BackupMissing);
     status
+}
+
+/// Gives a client's certificate the trouble of this kind.
+fn doubt(kind: K, status: &mut StatusView) {
+    let tls = &mut status.tls;
+    match kind {
+        K::ClientCertificate => tls.ending_clients.push("web1".into()),
+        K::IssuerExpired => tls.outlasting = from_value(json!([{"by": "alice", "clients": ["ci"]}])).unwrap(),
+        _ => {
+            let shared = json!({"client": "web1", "addresses": ["10.0.0.7", "10.0.0.8"], "volume": "v00",
+                "is_certain": kind == K::SharedCertificate});
+            tls.shared_certificates.push(from_value(shared).unwrap());
+        }
+    }
 }
 
 /// Leaves the volume without protection, or else a second volume of the service.

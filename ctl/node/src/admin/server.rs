@@ -580,10 +580,9 @@ mod tests {
             let (mut ours, theirs) = UnixStream::pair()?;
             let served = tokio::spawn(async move {
                 let events = Arc::new(EventLog::new("n1"));
-                let (audit, gate) =
-                    (Audit::new(Arc::clone(&events)), AccessGate::new(AdminConfig::default, drop));
+                let gate = AccessGate::new(AdminConfig::default, drop);
                 let caller = Caller::of(&theirs)?;
-                let server = AdminServer { api: Arc::new(Fake), events, gate, audit };
+                let server = AdminServer::new(Arc::new(Fake), events, gate);
                 server.connection(theirs, &caller, &AtomicBool::new(false)).await
             });
             ours.write_all(&sent).await?;
