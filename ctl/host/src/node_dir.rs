@@ -3,6 +3,8 @@
 //! The running node locks the file `pid` in the directory with flock, and writes its process id into that file. Other
 //! processes trust this id only while the lock is held. `blkrepl dev` locks its directory in the same way, under
 //! another file name.
+//!
+//! An operator may take `pid` for a stale file and delete it. So the node also locks the directory itself.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
@@ -51,6 +53,7 @@ pub enum DirError {
 #[derive(Debug)]
 pub struct DirLock {
     file: File,
+    _dir: Option<File>,
 }
 
 impl DirLock {
@@ -64,8 +67,10 @@ impl DirLock {
         let path = dir.join(name);
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;
+        // Other directories have several holders, each with its own file.
+        let whole = if name == PID_FILE { Some(File::open(dir).map_err(io)?) } else { None };
         let (begun, mut limit) = (Instant::now(), LOCK_TIMEOUT);
-        while let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        while let Err(error) = try_lock(&file, whole.as_ref()) {
             if error != rustix::io::Errno::WOULDBLOCK {
                 return Err(io(error.into()));
             }
@@ -85,7 +90,16 @@ impl DirLock {
             // The disk is probably full. The lock still holds; other processes just cannot tell who has it.
             tracing::warn!("cannot write the process id to {}: {error}; free some space", path.display());
         }
-        Ok(Self { file })
+        Ok(Self { file, _dir: whole })
+    }
+}
+
+fn try_lock(file: &File, dir: Option<&File>) -> rustix::io::Result<()> {
+    flock(file, FlockOperation::NonBlockingLockExclusive)?;
+    match dir.map(|dir| flock(dir, FlockOperation::NonBlockingLockExclusive)) {
+        Some(Err(rustix::io::Errno::WOULDBLOCK)) => Err(rustix::io::Errno::WOULDBLOCK),
+        // Not every file system can lock a directory.
+        _ => Ok(()),
     }
 }
 
@@ -159,6 +173,14 @@ mod tests {
         drop(lock);
         assert_eq!(holder(dir.path(), PID_FILE), None);
         drop(DirLock::take(dir.path(), PID_FILE, "daemon").unwrap());
+    }
+
+    #[test]
+    fn deleting_the_file_lets_no_second_taker_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let _lock = DirLock::take(dir.path(), PID_FILE, "daemon").unwrap();
+        std::fs::remove_file(dir.path().join(PID_FILE)).unwrap();
+        assert!(matches!(DirLock::take(dir.path(), PID_FILE, "join"), Err(DirError::Locked { .. })));
     }
 
     #[test]
