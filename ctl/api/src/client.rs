@@ -14,7 +14,9 @@ use thiserror::Error;
 
 #[cfg(feature = "remote")]
 use crate::remote::{self, Folder};
-use crate::{Refusal, RefusalBody, RefusalKind, Request, StatusView, TypedRequest, request};
+use crate::{
+    REQUEST_BYTES_MAX, Refusal, RefusalBody, RefusalKind, Request, StatusView, TypedRequest, request,
+};
 
 /// Admin socket that is asked when neither `--admin` nor `BLKREPL_ADMIN` says otherwise.
 pub const ADMIN_SOCKET_DEFAULT: &str = "/run/blkrepl/admin.sock";
@@ -191,6 +193,14 @@ impl AdminClient {
         let mut line = serde_json::to_string(request)
             .map_err(|e| ClientError::Malformed { socket: self.socket.clone(), reason: e.to_string() })?;
         line.push('\n');
+        // The node would close the connection, which leaves open whether the request has taken effect.
+        if line.len() > REQUEST_BYTES_MAX {
+            let text = format!(
+                "the request is longer than {} KiB, and was not sent; name fewer things at once, or use shorter texts",
+                REQUEST_BYTES_MAX >> 10
+            );
+            return Err(ClientError::Refused(Refusal::invalid(text).into()));
+        }
         self.stream.get_mut().send(line.as_bytes()).map_err(|source| self.broken(source))
     }
 
@@ -324,6 +334,13 @@ mod tests {
         let (ours, mut node) = UnixStream::pair().unwrap();
         node.write_all(bytes).unwrap();
         AdminClient { socket: "/a.sock".into(), stream: BufReader::new(Stream::Local(ours)) }
+    }
+
+    #[test]
+    fn a_request_that_the_node_would_not_read_is_not_sent() {
+        let volumes = vec!["v".repeat(64); 1024];
+        let error = answered(b"").send(&request::PartialStatus { volumes }.into()).unwrap_err();
+        assert_eq!(Refusal::from(error).kind, RefusalKind::Invalid);
     }
 
     #[test]

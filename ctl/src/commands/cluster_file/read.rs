@@ -34,7 +34,7 @@ use super::{Client, Mirror, Schedule, Service, Setup, Volume, protection};
 use crate::commands::service;
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 const TABLES: &str = "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], \
                       [backup.NAME], [mirror.NAME], [client.NAME], [zones], [notify], [health] and [accept]";
