@@ -1,5 +1,7 @@
 //! A volume's backups, as the status shows them.
 
+mod series;
+
 use std::collections::BTreeMap;
 
 use blkrepl_cluster::mirrors::Role;
@@ -88,6 +90,7 @@ impl BackupStatus {
             BTreeMap::from_iter(plans.filter_map(|plan| Some((state.planned_place(plan.1, volume)?, plan))));
         let mut all =
             state.backups.get(&volume.id).map(|record| record.targets().into_owned()).unwrap_or_default();
+        series::pass_on(&mut all, &plans.keys().collect());
         for (place, (_, plan)) in &plans {
             let target = all.entry(place.clone()).or_default();
             target.interval_s = Some(plan.settings.interval());
