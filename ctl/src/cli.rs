@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blkrepl_host::args::path;
+use blkrepl_host::args::any_path;
 use blkrepl_node::activation::Passed;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -20,7 +20,7 @@ use crate::{commands, version};
 struct Cli {
     /// Admin socket of the node that gets the command, called the asked node, or the folder of a client with a role
     /// [default: $BLKREPL_ADMIN, else /run/blkrepl/admin.sock].
-    #[arg(long, global = true, display_order = 900, value_name = "SOCKET", value_parser = path())]
+    #[arg(long, global = true, display_order = 900, value_name = "SOCKET", value_parser = any_path())]
     admin: Option<PathBuf>,
     /// Print JSON (stable, see docs/reference/cli.md) in place of a table.
     #[arg(long, global = true, display_order = 900)]

@@ -5,8 +5,23 @@ use std::path::{Path, PathBuf};
 use blkrepl_core::types::Durability;
 use clap::builder::{PathBufValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 
-/// Parses a path, and expands a leading `~` to the user's home directory: shells do not expand it in `--dir=~/blk`.
+use crate::remote_place::check_local;
+
+/// Parses a path. Refuses text that looks like a remote place, unless a local file has that name.
 pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    any_path().try_map(|path| match check_local(&path, Path::new(".")) {
+        Err(remote) if !remote.exists() => Err(remote),
+        _ => Ok(path),
+    })
+}
+
+/// Parses the path of something that a user may want on another machine. Refuses text that looks like a remote place.
+pub fn local_path() -> impl TypedValueParser<Value = PathBuf> {
+    any_path().try_map(|path| check_local(&path, Path::new(".")).map(|()| path))
+}
+
+/// Parses a path, and expands a leading `~` to the user's home directory: shells do not expand it in `--dir=~/blk`.
+pub fn any_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|given| {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
         match (home, given.strip_prefix("~").map(Path::to_path_buf)) {

@@ -9,6 +9,7 @@
 //! ublk                   which ublk devices are those of `blkrepl map`
 //! node_dir               the lock of a directory, and the process that holds it
 //! args, errors, progress values of flags, error texts and progress lines of commands
+//! remote_place           refuses a path such as s3:shop
 //! first_process          the parent of a node in a container
 //! console                printing that does not fail when the reader has exited
 //! memory, signals, task, random, kernel, netlink, system_text
@@ -34,6 +35,7 @@ pub mod netlink;
 pub mod node_dir;
 pub mod progress;
 pub mod random;
+pub mod remote_place;
 pub mod sandbox;
 pub mod signals;
 pub mod system_text;

@@ -27,7 +27,7 @@ mod zones;
 
 use std::path::PathBuf;
 
-use blkrepl_host::args::path;
+use blkrepl_host::args::{local_path, path};
 use blkrepl_host::console;
 use clap::Args;
 
@@ -60,7 +60,7 @@ pub(crate) struct ApplyArgs {
     #[arg(long)]
     delete: bool,
     /// Write the certificate and key of each new client to DIR/CLIENT.
-    #[arg(long, value_name = "DIR", value_parser = path(), default_value = ".")]
+    #[arg(long, value_name = "DIR", value_parser = local_path(), default_value = ".")]
     client_dir: PathBuf,
     /// Do not wait until the services have started.
     #[arg(long)]

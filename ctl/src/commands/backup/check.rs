@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use blkrepl_backup::Directory;
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
@@ -21,7 +21,7 @@ use crate::run::Invocation;
 #[command(after_help = examples(&[("Check the backups of vol0", "blkrepl backup check /mnt/backup/vol0")]))]
 pub(crate) struct BackupCheckArgs {
     /// The directory of the backups.
-    #[arg(value_parser = path())]
+    #[arg(value_parser = local_path())]
     dir: PathBuf,
 }
 

@@ -8,7 +8,7 @@ use blkrepl_api::RefusalKind;
 use blkrepl_api::size::bytes;
 use blkrepl_api::when;
 use blkrepl_backup::Directory;
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
@@ -26,7 +26,7 @@ use crate::run::{ConfirmArgs, Invocation};
 )]))]
 pub(crate) struct BackupDeleteArgs {
     /// The directory of the backups.
-    #[arg(value_parser = path())]
+    #[arg(value_parser = local_path())]
     dir: PathBuf,
     /// Each backup by one of its files, or by its time, as `backup list` shows them.
     #[arg(required = true, value_name = "BACKUP", value_hint = clap::ValueHint::FilePath)]

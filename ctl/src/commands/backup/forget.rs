@@ -1,9 +1,9 @@
 //! `blkrepl backup forget`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blkrepl_api::request;
-use blkrepl_host::args::path;
+use blkrepl_host::args::any_path;
 use clap::Args;
 
 use crate::help::examples;
@@ -19,13 +19,22 @@ pub(crate) struct BackupForgetArgs {
     /// Name of the volume.
     volume: String,
     /// Forget only the backups in this directory.
-    #[arg(long, value_name = "DIR", value_parser = path())]
+    #[arg(long, value_name = "DIR", value_parser = any_path())]
     to: Option<PathBuf>,
 }
 
 impl BackupForgetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let place = self.to.as_deref().map(super::record::place);
+        let place = self.to.as_deref().map(|to| self.place(invocation, to)).transpose()?;
         invocation.change(&request::BackupForget { volume: self.volume.clone(), place })
+    }
+
+    /// Another backup tool may have recorded any text, such as a URL.
+    fn place(&self, invocation: &Invocation, to: &Path) -> anyhow::Result<String> {
+        let text = to.to_string_lossy();
+        let status = invocation.partial_status(&[&self.volume])?;
+        let is_recorded =
+            status.volume(&self.volume).is_some_and(|it| it.targets().iter().any(|it| it.place == text));
+        Ok(if is_recorded { text.into() } else { super::record::place(to) })
     }
 }

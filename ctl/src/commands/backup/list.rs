@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use clap::Args;
 
 use super::record;
@@ -16,7 +16,7 @@ use blkrepl_backup::Directory;
 #[command(after_help = examples(&[("List the backups of vol0", "blkrepl backup list /mnt/backup/vol0")]))]
 pub(crate) struct BackupListArgs {
     /// The directory of the backups.
-    #[arg(value_parser = path())]
+    #[arg(value_parser = local_path())]
     dir: PathBuf,
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use blkrepl_backup::Directory;
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
@@ -20,7 +20,7 @@ use crate::run::Invocation;
 ]))]
 pub(crate) struct BackupPinArgs {
     /// The directory of the backups.
-    #[arg(value_parser = path())]
+    #[arg(value_parser = local_path())]
     dir: PathBuf,
     /// Each backup by one of its files, or by its time, as `backup list` shows them.
     #[arg(required = true, value_name = "BACKUP", value_hint = clap::ValueHint::FilePath)]

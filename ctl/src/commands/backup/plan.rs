@@ -11,7 +11,7 @@ use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::parse_period;
 use blkrepl_api::{Refusal, request, when};
 use blkrepl_cluster::{Level, Retention};
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use clap::{Args, ValueHint};
 
 use super::record;
@@ -60,7 +60,7 @@ struct Change {
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_new)]
     label: Option<Labels>,
     /// The directory of the backups, at the same path on each node. It is made if the directory above it exists.
-    #[arg(long, value_name = "DIR", value_parser = path())]
+    #[arg(long, value_name = "DIR", value_parser = local_path())]
     to: Option<PathBuf>,
     /// The time from one backup to the next [default: the shortest period of --keep, and at most 1d].
     #[arg(long, value_name = "TIME", value_parser = parse_period)]

@@ -1,6 +1,6 @@
 //! `blkrepl backup VOLUMES --to DIR`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
@@ -8,10 +8,11 @@ use blkrepl_api::plans::CHECK_INTERVAL_S;
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
-use blkrepl_api::{RefusalKind, time};
+use blkrepl_api::{Refusal, RefusalKind, time};
 use blkrepl_backup::{Backup, Directory, Options, Wish};
 use blkrepl_cluster::Retention;
-use blkrepl_host::args::path;
+use blkrepl_host::args::any_path;
+use blkrepl_host::remote_place::check_local;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::retold;
 use clap::Args;
@@ -30,7 +31,7 @@ pub(super) struct TakeArgs {
     #[arg(required = true, value_parser = parse_volumes)]
     volumes: Option<Names>,
     /// The directory of the backups. It is made if the directory above it exists.
-    #[arg(long, required = true, value_name = "DIR", value_parser = path())]
+    #[arg(long, required = true, value_name = "DIR", value_parser = any_path())]
     to: Option<PathBuf>,
     /// Which backups to keep, such as 7x1d,4x1w: the first one of each of the last 7 days and 4 weeks that have one,
     /// and the newest. The other backups of these volumes are removed, unless they are pinned. With --every, the
@@ -103,6 +104,9 @@ impl TakeArgs {
             record.failure(&error, self.every);
             retold(&error, |why| format!("no backup was made: {why}"))
         };
+        // This is no error of usage, so that health learns of a timer that has such a directory.
+        check_local(to, Path::new("."))
+            .map_err(|remote| failed(Refusal::invalid(remote.to_string()).into()))?;
         let job = Job {
             invocation,
             interrupt,

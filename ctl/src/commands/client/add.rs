@@ -7,7 +7,7 @@ use blkrepl_api::security::{Access, ClientRole, parse_role};
 use blkrepl_api::time::parse_period;
 use blkrepl_api::{Differences, Refusal, RefusalKind, word};
 use blkrepl_cluster::Level;
-use blkrepl_host::args::path;
+use blkrepl_host::args::{local_path, path};
 use blkrepl_host::config::check_name;
 use blkrepl_tls::{CLIENT_CERT, PublicKey};
 use clap::{Args, ValueHint};
@@ -50,7 +50,7 @@ pub(crate) struct ClientAddArgs {
     #[arg(long, value_name = "FILE", value_parser = path())]
     public_key: Option<PathBuf>,
     /// The directory to write [default: ./CLIENT].
-    #[arg(long, value_parser = path())]
+    #[arg(long, value_parser = local_path())]
     dir: Option<PathBuf>,
     /// How long the certificate is valid, such as 90d [default: until the client is removed].
     #[arg(long, value_name = "TIME", value_parser = parse_period)]

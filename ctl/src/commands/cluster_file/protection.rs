@@ -1,5 +1,7 @@
 //! The keys of the tables `[backup.NAME]` and `[mirror.NAME]`, for reading and for printing.
 
+use std::path::Path;
+
 use anyhow::{Result, bail};
 use blkrepl_api::backups::place_of;
 use blkrepl_api::checksums::parse_switch;
@@ -7,6 +9,7 @@ use blkrepl_api::plans::{self, PlanSettings, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::time::{exact_span, parse_period};
 use blkrepl_api::when::parse_time_of_day;
+use blkrepl_host::remote_place::check_local;
 use toml::Value;
 
 use super::Mirror;
@@ -46,7 +49,13 @@ pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Resu
         "service" => plan.service = Some(text),
         "volumes" => plan.volumes = names(value)?,
         "label" | "labels" => read_labels(&mut plan.labels, "", value)?,
-        "to" => settings.to = place_of(&text),
+        "to" => {
+            // `place_of` would take //server/share for a local path. A plan refuses all other remote places.
+            if text.starts_with('/') {
+                check_local(Path::new(&text), Path::new("/"))?;
+            }
+            settings.to = place_of(&text);
+        }
         "every" => settings.every_s = Some(parse_period(&text)?),
         "at" => settings.at_s = parse_time_of_day(&text)?,
         "keep" => settings.keep = plans::parse_keep(&names(value).map_or(text, |rules| rules.join(",")))?,

@@ -4,7 +4,7 @@ mod pages;
 
 use std::path::PathBuf;
 
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use clap::Args;
 
 use crate::help::examples;
@@ -16,7 +16,7 @@ use crate::help::examples;
 ]))]
 pub(crate) struct ManArgs {
     /// The directory to write, such as /usr/local/share/man/man8.
-    #[arg(long, value_name = "DIR", value_parser = path())]
+    #[arg(long, value_name = "DIR", value_parser = local_path())]
     dir: PathBuf,
 }
 

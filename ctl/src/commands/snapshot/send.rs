@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, PointName, PointView, VolumeSnapshots};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::{Base, Encoder, Header};
@@ -44,7 +44,7 @@ pub(crate) struct SnapshotSendArgs {
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
     since: Option<String>,
     /// The file to create. It gets its name when it is complete [default: standard output].
-    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[arg(long, value_name = "FILE", value_parser = local_path())]
     to: Option<PathBuf>,
 }
 

@@ -16,7 +16,7 @@ use anyhow::Context;
 use blkrepl_api::RefusalKind;
 use blkrepl_api::events::wall_ms;
 use blkrepl_api::verify::date;
-use blkrepl_host::args::path;
+use blkrepl_host::args::{local_path, path};
 use blkrepl_host::config::CONFIG_DEFAULT;
 use clap::Args;
 use serde::Serialize;
@@ -38,7 +38,7 @@ use archive::{Bundle, Missing};
 ]))]
 pub(crate) struct SupportBundleArgs {
     /// The archive to write [default: ./blkrepl-support-HOST-TIME.tar.gz].
-    #[arg(long, short, value_name = "FILE", value_parser = path())]
+    #[arg(long, short, value_name = "FILE", value_parser = local_path())]
     output: Option<PathBuf>,
     /// Config file of this machine's node [default: the one that the node runs with, else /etc/blkrepl/node.toml].
     #[arg(long, value_name = "FILE", value_parser = path())]

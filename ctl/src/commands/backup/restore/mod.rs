@@ -22,7 +22,7 @@ use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::{Backup, Damage, Directory, Image, ImageReader, Loss};
-use blkrepl_host::args::path;
+use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{Progress, Run, member_id};
 use clap::{Args, ValueHint};
@@ -53,7 +53,7 @@ use crate::run::{ConfirmArgs, Invocation};
 ]))]
 pub(crate) struct RestoreArgs {
     /// The directory of the backups.
-    #[arg(long, value_name = "DIR", value_parser = path())]
+    #[arg(long, value_name = "DIR", value_parser = local_path())]
     from: PathBuf,
     /// The volumes to restore, separated by commas, as the backup names them. They come from one backup [default: those
     /// of the backup; with --as, all volumes of the directory, in the order of `backup list`].
