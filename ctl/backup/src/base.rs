@@ -74,9 +74,7 @@ impl Plan {
         let (stem, manifest) =
             (format!("{}@{}", image.volume, dated_name(image.time)), directory.manifest().clone());
         image.file = format!("{stem}.qcow2");
-        if directory.path().join(&image.file).exists()
-            || manifest.images.iter().any(|old| old.file == image.file)
-        {
+        if !directory.is_free(&image.file) {
             image.file = format!("{stem}-{:08x}.qcow2", image.id.0 >> 96);
         }
         let mut why = wish.is_full.then_some(Obstacle::Wished);

@@ -33,6 +33,8 @@ pub struct Findings {
 pub fn check(directory: &Directory) -> Result<Findings> {
     let (mut checker, images) = (Checker::new(directory), directory.manifest().needed());
     images.iter().try_for_each(|image| checker.add(image))?;
+    // A file that a writer has pruned meanwhile looks like a lost one.
+    directory.check_current()?;
     let mut findings = Findings { files: Vec::from_iter(directory.manifest_damage()), ..Findings::default() };
     for image in images {
         let Verdict { loss, damage, .. } = checker.verdicts.remove(&*image.file).unwrap_or_default();

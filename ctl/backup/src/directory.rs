@@ -1,4 +1,6 @@
 //! A directory of backups on disk: its lock, its manifest, and the names of its files.
+//!
+//! The lock only makes commands wait for each other. A share can lose it, so no change relies on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -7,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::RefusalKind;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
@@ -16,12 +18,10 @@ use blkrepl_transfer::go_on;
 
 use crate::Damage;
 use crate::hash::ContentHash;
-use crate::manifest::{Backup, Image, Manifest};
+use crate::manifest::{Backup, Format, Image, Manifest};
+use crate::manifest_files::{COPY, Draft, FIRST, Loaded, ManifestFiles};
 use crate::sums::Sums;
 
-/// The manifest, and the copy that is read if the manifest is damaged.
-const MANIFESTS: [&str; 2] = ["manifest.json", "manifest-copy.json"];
-const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 const IMAGE_ENDING: &str = ".qcow2";
 const CHECKED: &str = "last-check";
 const LOCK: &str = "lock";
@@ -62,14 +62,19 @@ pub struct Directory {
     /// Absolute, and without symbolic links.
     path: PathBuf,
     manifest: Manifest,
+    files: ManifestFiles,
+    /// The least format of the next manifest.
+    format: Format,
+    /// The images whose files this command has removed.
+    removed: BTreeSet<String>,
     interrupt: Interrupt,
     _lock: Option<File>,
 }
 
 impl Directory {
     /// Opens the directory for this process alone. Makes it if need be, but not its parent, whose absence suggests a
-    /// typing error or a file system that is not mounted.
-    pub fn for_writing(path: &Path, interrupt: &Interrupt) -> Result<Self> {
+    /// typing error or a file system that is not mounted. A change raises the manifest to `format`, but never lowers it.
+    pub fn for_writing(path: &Path, format: Format, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
         match DirBuilder::new().mode(0o700).create(path) {
             Ok(()) => sync(&path.join(".."))?,
@@ -83,10 +88,15 @@ impl Directory {
         }
         let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
         let lock = take_lock(&path, create(&path.join(LOCK))?, File::try_lock, interrupt)?;
-        let (found, are_twins) = load(&path)?;
+        let Loaded { files, manifest: found, are_twins } = ManifestFiles::load(&path)?;
         let is_new = found.is_none();
         let manifest = found.map_or_else(|| random_id().map(Manifest::new), Ok)?;
-        let mut directory = Self { path, manifest, interrupt: interrupt.clone(), _lock: Some(lock) };
+        let mut directory = Self {
+            format,
+            interrupt: interrupt.clone(),
+            _lock: Some(lock),
+            ..Self::new(path, manifest, files)
+        };
         if !are_twins && directory.manifest_damage().next().is_some() {
             // On a full disk, one copy has to do.
             directory.change(|_| ()).or_else(|error| if is_new { Err(error) } else { Ok(()) })?;
@@ -105,7 +115,8 @@ impl Directory {
     /// Opens the directory without waiting for a backup that is being written.
     pub fn for_listing(path: &Path) -> Result<Self> {
         let shown = path.display();
-        let manifest = load(path)?.0.ok_or_else(|| {
+        let Loaded { files, manifest, .. } = ManifestFiles::load(path)?;
+        let manifest = manifest.ok_or_else(|| {
             if !names_in(path, IMAGE_ENDING).is_empty() {
                 return RefusalKind::NotFound.with(format!(
                     "{shown} has qcow2 files, but no manifest.json. If that is lost, qemu-img still restores the files \
@@ -113,7 +124,7 @@ impl Directory {
                 ));
             }
             let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-            if let Some(one) = below.find(|dir| dir.join(MANIFESTS[0]).exists()) {
+            if let Some(one) = below.find(|dir| dir.join(FIRST).exists()) {
                 let text = format!("{shown} has directories of backups; name one, such as {}", one.display());
                 return RefusalKind::NotFound.with(text);
             }
@@ -123,7 +134,19 @@ impl Directory {
             ))
         })?;
         let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
-        Ok(Self { path, manifest, interrupt: Interrupt::default(), _lock: None })
+        Ok(Self::new(path, manifest, files))
+    }
+
+    fn new(path: PathBuf, manifest: Manifest, files: ManifestFiles) -> Self {
+        Self {
+            path,
+            manifest,
+            files,
+            format: Format::First,
+            removed: BTreeSet::new(),
+            interrupt: Interrupt::default(),
+            _lock: None,
+        }
     }
 
     /// Absolute, and without symbolic links.
@@ -134,6 +157,17 @@ impl Directory {
     /// The manifest as it is on disk.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// Fails if another command has changed the manifest, so that this command's view of the files is out of date.
+    pub fn check_current(&self) -> Result<()> {
+        self.files.check_current()
+    }
+
+    /// Whether a new image may have this name. A writer that hangs may still use the name of its removed image.
+    pub(crate) fn is_free(&self, file: &str) -> bool {
+        let is_listed = self.manifest.images.iter().any(|image| image.file == file);
+        !(is_listed || self.removed.contains(file) || self.path.join(file).exists())
     }
 
     /// What ends the work on the directory early.
@@ -165,7 +199,13 @@ impl Directory {
     /// The [backups](Self::backups), and the [problems](Self::problems) of their files.
     pub fn listing(&self) -> (Vec<Backup<'_>>, BTreeMap<&str, String>) {
         let problems = self.problems();
-        let is_whole = |image: &Image| (image.kept || image.expired) && !problems.contains_key(&*image.file);
+        // A file that no backup needs never counts again, because a writer that hangs may be about to remove it.
+        let needed = BTreeSet::from_iter(self.manifest.needed().into_iter().map(|image| &image.file));
+        let is_whole = |image: &Image| {
+            (image.kept || image.expired)
+                && needed.contains(&image.file)
+                && !problems.contains_key(&*image.file)
+        };
         let whole = BTreeSet::from_iter(
             self.manifest.groups().filter(|group| group.0.iter().all(is_whole)).map(Backup::id),
         );
@@ -181,7 +221,7 @@ impl Directory {
 
     /// True if `path` is known to have no manifest.
     pub fn is_absent(path: &Path) -> bool {
-        MANIFESTS.iter().all(|name| fs::exists(path.join(name)).is_ok_and(|exists| !exists))
+        [FIRST, COPY].iter().all(|name| fs::exists(path.join(name)).is_ok_and(|exists| !exists))
     }
 
     /// When the last check has ended, in seconds since 1970.
@@ -204,33 +244,46 @@ impl Directory {
         self.replace(CHECKED, &format!("{now}\n"))
     }
 
-    /// Changes the manifest, on stable storage and in one step.
+    /// Changes the manifest, on stable storage and in one step. Fails if another command has changed it meanwhile.
     pub fn change(&mut self, change: impl FnOnce(&mut Manifest)) -> Result<()> {
+        let draft = self.draft()?;
+        self.change_through(&draft, change)
+    }
+
+    /// Begins a change that any other writer can cancel from now on.
+    pub(crate) fn draft(&mut self) -> Result<Draft> {
+        self.with_room(|files| files.draft())
+    }
+
+    /// Ends a change.
+    pub(crate) fn change_through(&mut self, draft: &Draft, change: impl FnOnce(&mut Manifest)) -> Result<()> {
         let mut manifest = self.manifest.clone();
         change(&mut manifest);
-        let json = manifest.encode()?;
-        let [first, copy] = MANIFESTS;
-        let is_full = |error: &anyhow::Error| {
-            error.downcast_ref::<io::Error>().is_some_and(|error| {
-                matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-            })
-        };
-        // On a full disk, the copy makes room, so that backups can still be deleted.
-        self.replace(first, &json).or_else(|error| {
-            let is_spare = is_full(&error)
-                && load_one(&self.path, first).is_ok_and(|now| now.as_ref() == Some(&self.manifest));
-            if is_spare {
-                self.remove_file(copy).and_then(|()| self.replace(first, &json))
-            } else {
-                Err(error)
-            }
-        })?;
+        let json = manifest.encode(self.format)?;
+        self.with_room(|files| files.replace(FIRST, draft, &json))?;
         // Even if a later step fails, this is what other processes read.
         self.manifest = manifest;
         sync(&self.path)?;
-        self.replace(copy, &json)
-            .or_else(|error| if is_full(&error) { self.remove_file(copy) } else { Err(error) })?;
+        if self.manifest.is_old() {
+            // Release 0.4.0 would leave a copy behind that seems newer than its own manifests.
+            return Ok(());
+        }
+        match self.files.draft().and_then(|draft| self.files.replace(COPY, &draft, &json)) {
+            Err(error) if is_full(&error) => self.remove_file(COPY)?,
+            copied => copied?,
+        }
         sync(&self.path)
+    }
+
+    /// On a full disk, the copy of the manifest makes room, so that backups can still be deleted.
+    fn with_room<T>(&mut self, step: impl Fn(&mut ManifestFiles) -> Result<T>) -> Result<T> {
+        let result = step(&mut self.files);
+        let is_spare = || self.files.load_one(FIRST).is_ok_and(|now| now.as_ref() == Some(&self.manifest));
+        if result.as_ref().is_err_and(is_full) && is_spare() {
+            self.remove_file(COPY)?;
+            return step(&mut self.files);
+        }
+        result
     }
 
     fn replace(&self, name: &str, text: &str) -> Result<()> {
@@ -244,8 +297,9 @@ impl Directory {
 
     /// A sentence for each copy of the manifest that cannot be used.
     pub(crate) fn manifest_damage(&self) -> impl Iterator<Item = String> {
-        MANIFESTS[..if self.manifest.is_old() { 1 } else { 2 }].iter().filter_map(|name| {
-            let why = match load_one(&self.path, name) {
+        let names: &[&str] = if self.manifest.is_old() { &[FIRST] } else { &[FIRST, COPY] };
+        names.iter().filter_map(|name| {
+            let why = match self.files.load_one(name) {
                 Ok(Some(found)) if found.serial >= self.manifest.serial => return None,
                 Ok(Some(_)) => format!("{name} is out of date"),
                 Ok(None) => format!("{name} is missing"),
@@ -277,6 +331,8 @@ impl Directory {
     /// Makes a file stable, and then its new name.
     pub(crate) fn rename(&self, from: &str, to: &str) -> Result<()> {
         sync(&self.path.join(from))?;
+        // A later writer removes `from` with the other remains of this one, and the rename then fails.
+        self.check_current()?;
         fs::rename(self.path.join(from), self.path.join(to))
             .with_context(|| format!("cannot rename {}", self.shown(from)))?;
         sync(&self.path)
@@ -295,9 +351,12 @@ impl Directory {
         Sums::open(self.open(&sums(image))?, image)
     }
 
-    /// Removes the files of images, finished or not.
-    pub(crate) fn remove(&self, images: &[&Image]) -> Result<()> {
+    /// Removes the files of images that no backup needs, finished or not.
+    pub(crate) fn remove(&mut self, images: &[Image]) -> Result<()> {
+        // The writer of an unfinished image may be alive. Without its draft, it cannot make that image a backup.
+        self.files.shut_others_out()?;
         for image in images {
+            self.removed.insert(image.file.clone());
             let files = [image.file.clone(), sums(image)].into_iter().flat_map(|name| [partial(&name), name]);
             files
                 .chain(Mark::ALL.map(|mark| mark.file(image)))
@@ -378,6 +437,11 @@ impl Directory {
     }
 }
 
+fn is_full(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+}
+
 /// The name of a file while it is written.
 pub(crate) fn partial(name: &str) -> String {
     format!("{name}.partial")
@@ -431,53 +495,4 @@ pub(crate) fn take_lock(
         "{dir} was unmounted or emptied during the wait for its lock; mount it, or try again"
     );
     Ok(file)
-}
-
-/// The manifest, if there is one, and whether its two files are equal.
-fn load(dir: &Path) -> Result<(Option<Manifest>, bool)> {
-    let [first, copy] = MANIFESTS.map(|name| read(dir, name));
-    let are_twins = matches!((&first, &copy), (Ok(Some(first)), Ok(Some(copy))) if first == copy);
-    let found =
-        match [parse(MANIFESTS[0], first), if are_twins { Ok(None) } else { parse(MANIFESTS[1], copy) }] {
-            [Ok(Some(first)), Ok(Some(copy))] => {
-                Ok(Some(if copy.serial > first.serial { copy } else { first }))
-            }
-            [Ok(Some(found)), _] | [_, Ok(Some(found))] => Ok(Some(found)),
-            [first, copy] => first.and(copy),
-        };
-    let mut manifest = found.map_err(|error| {
-        if error.is::<Damage>() {
-            return anyhow!(
-                "{}/{error}. qemu-img still opens the files beside it (docs/how-to/backup.md); write new backups to \
-                 another directory",
-                dir.display()
-            );
-        }
-        error
-    })?;
-    if let Some(manifest) = manifest.as_mut().filter(|manifest| manifest.is_old()) {
-        // A file that cannot be examined may still be there.
-        manifest.note_merges(|file| match fs::metadata(dir.join(file)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            found => Some(found.map_or(0, |found| found.len())),
-        });
-    }
-    Ok((manifest, are_twins))
-}
-
-fn load_one(dir: &Path, name: &str) -> Result<Option<Manifest>> {
-    parse(name, read(dir, name))
-}
-
-fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>> {
-    let (path, mut json) = (dir.join(name), Vec::new());
-    match File::open(&path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut json)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(|_| Some(json)).with_context(|| format!("cannot read {}", path.display())),
-    }
-}
-
-fn parse(name: &str, json: Result<Option<Vec<u8>>>) -> Result<Option<Manifest>> {
-    let parsed = json?.as_deref().map(Manifest::parse).transpose();
-    Ok(parsed.map_err(|error| Damage(format!("{name} cannot be used: {error}")))?)
 }

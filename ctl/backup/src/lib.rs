@@ -3,20 +3,21 @@
 //! A file that has its name never changes. docs/internals/backups.md has the format and its reasons.
 //!
 //! ```text
-//! base        chooses what a new image rests on
-//! write       writes a backup, and proves its files
-//! read        reads the content of an image
-//! check       finds out which blocks of which backups are lost
-//! holding     sums up what a directory holds of a volume
-//! prune       removes backups, and the files that no backup needs
-//! layers      which file of a chain has each block
-//! scan        reads one file alone
-//! sums        the file beside each image, with the hash of each of its blocks
-//! directory   the lock, and stable changes of the manifest and of file names
-//! qemu        runs qemu-img and qemu-nbd, which alone know qcow2
-//! manifest    which backups there are, and which file rests on which
-//! hash        the hashes of blocks, volumes and files
-//! ranges      sets of bytes
+//! base             chooses what a new image rests on
+//! write            writes a backup, and proves its files
+//! read             reads the content of an image
+//! check            finds out which blocks of which backups are lost
+//! holding          sums up what a directory holds of a volume
+//! prune            removes backups, and the files that no backup needs
+//! layers           which file of a chain has each block
+//! scan             reads one file alone
+//! sums             the file beside each image, with the hash of each of its blocks
+//! directory        the lock, and stable changes of the manifest and of file names
+//! manifest_files   replaces only the manifest that was read
+//! qemu             runs qemu-img and qemu-nbd, which alone know qcow2
+//! manifest         which backups there are, and which file rests on which
+//! hash             the hashes of blocks, volumes and files
+//! ranges           sets of bytes
 //! ```
 
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ mod hash;
 mod holding;
 mod layers;
 mod manifest;
+mod manifest_files;
 mod prune;
 mod qemu;
 mod ranges;
@@ -44,7 +46,7 @@ pub use check::{Findings, check};
 pub use directory::Directory;
 pub use hash::ContentHash;
 pub use holding::Survey;
-pub use manifest::{Backup, Image, Manifest};
+pub use manifest::{Backup, Format, Image, Manifest};
 pub use prune::{Scope, delete, delete_unneeded, prune};
 pub use qemu::check_installed;
 pub use ranges::Ranges;

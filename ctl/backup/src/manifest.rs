@@ -4,14 +4,35 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::snapshots::PointId;
+use blkrepl_cluster::Level;
 use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_host::config::check_name;
 use serde::{Deserialize, Serialize};
 
 use crate::hash::{BLOCK, ContentHash};
 
-/// Format 1 has no `sum`, and its images have neither sums nor `file_hash`.
-const FORMAT: u32 = 2;
+/// The longest manifest that is read or written.
+pub(crate) const BYTES_MAX: usize = 256 << 20;
+/// The longest manifest that earlier releases read. They could write a longer one.
+const RELEASED_BYTES_MAX: usize = 64 << 20;
+/// No backup begins that takes the compact JSON beyond this. The rest is room to finish, pin and prune backups.
+const GROWN_BYTES_MAX: usize = 60 << 20;
+
+/// The formats of a manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Without `sum`, and without a copy. Release 0.4.0 reads it, and drops the fields that it does not know.
+    First = 1,
+    /// With both.
+    Second = 2,
+}
+
+impl Format {
+    /// The newest format that every release reads which can run at this feature level.
+    pub fn at(level: u32) -> Self {
+        if level < Level::PLANS.into() { Self::First } else { Self::Second }
+    }
+}
 
 /// What a directory holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +155,7 @@ impl<'m> Backup<'m> {
 impl Manifest {
     pub(crate) fn new(id: u128) -> Self {
         Self {
-            format: FORMAT,
+            format: Format::First as u32,
             sum: None,
             serial: 0,
             id: format!("{id:032x}"),
@@ -148,39 +169,65 @@ impl Manifest {
         self.descriptions.get(backup.0[0].description.as_ref()?).map(String::as_str)
     }
 
-    /// Whether an earlier release has written it.
-    pub(crate) fn is_old(&self) -> bool {
-        self.format < FORMAT
+    /// Whether release 0.4.0 can read and change it.
+    pub fn is_old(&self) -> bool {
+        self.format == Format::First as u32
     }
 
     fn compute_sum(&self) -> Result<ContentHash> {
         Ok(blake3::hash(&serde_json::to_vec(self)?).into())
     }
 
-    /// Counts a change, and returns the content of the file in the present format.
-    pub(crate) fn encode(&mut self) -> Result<String> {
+    /// Counts a change, and returns the content of the file, at least in `format`. Fails if it could not be read.
+    pub(crate) fn encode(&mut self, format: Format) -> Result<String> {
+        self.check()?;
         let used = BTreeSet::from_iter(self.images.iter().flat_map(|image| &image.description));
         self.descriptions.retain(|key, _| used.contains(key));
-        (self.format, self.serial) = (FORMAT, self.serial.saturating_add(1));
-        self.sum = Some(self.compute_sum()?);
-        let text = serde_json::to_string_pretty(self);
+        self.format = self.format.max(format as u32);
+        self.serial = self.serial.saturating_add(1);
+        if !self.is_old() {
+            self.sum = Some(self.compute_sum()?);
+        }
+        let text = self.text(RELEASED_BYTES_MAX);
         self.sum = None;
-        Ok(text? + "\n")
+        text
     }
 
-    /// Reads a manifest. Afterwards every name is a plain file name, and every chain has an end.
+    /// Indented if that takes at most `indented_max` bytes, and otherwise compact.
+    fn text(&self, indented_max: usize) -> Result<String> {
+        let mut text = serde_json::to_string_pretty(self)?;
+        if text.len() >= indented_max {
+            text = serde_json::to_string(self)?;
+        }
+        ensure!(text.len() < BYTES_MAX, "the manifest would have over {} MiB", BYTES_MAX >> 20);
+        Ok(text + "\n")
+    }
+
+    /// Fails if the manifest lists too much, now that it has the images of a new backup.
+    pub(crate) fn check_room(&self) -> Result<()> {
+        ensure!(
+            serde_json::to_vec(self)?.len() <= GROWN_BYTES_MAX,
+            "the directory has too many backups: its manifest would have over {} MiB. Remove some with --keep or \
+             `blkrepl backup delete`, or back up to another directory",
+            GROWN_BYTES_MAX >> 20
+        );
+        Ok(())
+    }
+
+    /// Reads a manifest.
     pub(crate) fn parse(json: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
         }
+        ensure!(json.len() <= BYTES_MAX, "it has over {} MiB", BYTES_MAX >> 20);
         let parsed = serde_json::from_slice::<Self>(json);
         let format = match &parsed {
             Ok(manifest) => manifest.format,
             Err(_) => serde_json::from_slice::<Head>(json)?.format,
         };
         ensure!(
-            (1..=FORMAT).contains(&format),
+            (1..=Format::Second as u32).contains(&format),
             "it has format {format}, which needs a later release of blkrepl"
         );
         let mut manifest = parsed?;
@@ -189,8 +236,14 @@ impl Manifest {
             sum == (!manifest.is_old()).then(|| manifest.compute_sum()).transpose()?,
             "it does not have its hash"
         );
+        manifest.check()?;
+        Ok(manifest)
+    }
+
+    /// Fails unless every name is a plain file name, and every chain has an end.
+    fn check(&self) -> Result<()> {
         let mut files = BTreeSet::new();
-        for Image { file, base, volume, size, .. } in &manifest.images {
+        for Image { file, base, volume, size, .. } in &self.images {
             check_name(volume)?;
             let label = file.strip_prefix(&format!("{volume}@")).and_then(|rest| rest.strip_suffix(".qcow2"));
             ensure!(label.is_some_and(|label| check_name(label).is_ok()), "'{file}' is no name of a backup");
@@ -201,7 +254,7 @@ impl Manifest {
             );
             ensure!(files.insert(file), "{file} is listed twice");
         }
-        Ok(manifest)
+        Ok(())
     }
 
     /// The images by their instants, oldest first.
@@ -241,7 +294,7 @@ impl Manifest {
         needed
     }
 
-    /// Format 1 was pruned by merging an increment into its base, and renaming the base. Records the merges that have
+    /// Release 0.4.0 prunes by merging an increment into its base, and renaming the base. Records the merges that have
     /// ended after the manifest was last written. `length` is that of a file, if it exists.
     pub(crate) fn note_merges(&mut self, length: impl Fn(&str) -> Option<u64>) {
         for file in
@@ -252,8 +305,12 @@ impl Manifest {
             let mut tops = self.images.iter_mut().filter(|image| image.base.as_ref() == Some(&file));
             if let (Some(top), None, None) = (tops.next(), tops.next(), length(&file))
                 && let Some(file_bytes) = length(&top.file)
+                // Otherwise the file is as it was written, and its base is lost.
+                && (top.file_hash.is_none() || file_bytes != top.file_bytes)
             {
-                (top.base, top.file_bytes) = (base, file_bytes);
+                top.base = base;
+                top.file_bytes = file_bytes;
+                top.file_hash = None;
                 self.images.remove(at);
             }
         }
@@ -310,7 +367,7 @@ mod tests {
             1, 10
         );
         let sum = blake3::hash(String::from_iter(compact.split_whitespace()).as_bytes());
-        assert!(manifest.encode().unwrap().contains(&format!(r#""sum": "{sum}""#)));
+        assert!(manifest.encode(Format::Second).unwrap().contains(&format!(r#""sum": "{sum}""#)));
     }
 
     #[test]
@@ -323,12 +380,42 @@ mod tests {
         assert_eq!(after.images, [Image { base: None, file_bytes: 77, ..cut_short.images[1].clone() }]);
     }
 
+    #[test]
+    fn a_file_with_a_hash_counts_as_merged_only_if_it_has_changed() {
+        let mut lost = Manifest::parse(STORED.replacen("true", "false", 1).as_bytes()).unwrap();
+        lost.images[1].file_hash = Some(ContentHash::default());
+        let mut noted = lost.clone();
+        noted.note_merges(|file| (file == "db@b.qcow2").then_some(9));
+        assert_eq!(noted, lost);
+        noted.note_merges(|file| (file == "db@b.qcow2").then_some(77));
+        assert_eq!(
+            noted.images,
+            [Image { base: None, file_bytes: 77, file_hash: None, ..lost.images[1].clone() }]
+        );
+    }
+
+    #[test]
+    fn a_manifest_that_would_be_refused_is_not_written() {
+        let mut twice = Manifest { images: vec![Image::sample(); 2], ..Manifest::new(1) };
+        assert!(twice.encode(Format::Second).unwrap_err().to_string().contains("twice"));
+    }
+
+    #[test]
+    fn a_long_manifest_is_written_without_indentation() {
+        let manifest = Manifest::parse(STORED.as_bytes()).unwrap();
+        let indented = manifest.text(usize::MAX).unwrap();
+        assert_eq!(manifest.text(indented.len()).unwrap(), indented);
+        let compact = manifest.text(indented.len() - 1).unwrap();
+        assert!(compact.len() < indented.len());
+        assert_eq!(Manifest::parse(compact.as_bytes()).unwrap(), manifest);
+    }
+
     proptest! {
         #[test]
         fn no_flipped_bit_changes_a_manifest_unnoticed(at: usize, bit in 0..8u8) {
             let mut manifest = Manifest::parse(STORED.as_bytes()).unwrap();
             manifest.images[0].pinned = true;
-            let mut json = manifest.encode().unwrap().into_bytes();
+            let mut json = manifest.encode(Format::Second).unwrap().into_bytes();
             let at = at % json.len();
             json[at] ^= 1 << bit;
             prop_assert!(Manifest::parse(&json).ok().is_none_or(|read| read == manifest));

@@ -114,7 +114,8 @@ pub fn delete(directory: &mut Directory, ids: &[PointId]) -> Result<()> {
 pub fn delete_unneeded(directory: &mut Directory) -> Result<()> {
     let manifest = directory.manifest();
     let needed = BTreeSet::from_iter(manifest.needed().into_iter().map(|image| image.file.clone()));
-    let unneeded = Vec::from_iter(manifest.images.iter().rev().filter(|image| !needed.contains(&image.file)));
+    let unneeded =
+        Vec::from_iter(manifest.images.iter().rev().filter(|image| !needed.contains(&image.file)).cloned());
     if unneeded.is_empty() {
         return Ok(());
     }

@@ -73,14 +73,19 @@ pub fn write(
 ) -> Result<Vec<Written>> {
     let key = blake3::hash(description.as_bytes()).to_hex()[..32].to_owned();
     plans.iter_mut().for_each(|(plan, _)| plan.image.description = Some(key.clone()));
-    directory.change(|manifest| {
-        manifest.images.extend(plans.iter().map(|(plan, _)| plan.image.clone()));
-        manifest.descriptions.insert(key, description.into());
-    })?;
+    let mut begun = directory.manifest().clone();
+    begun.images.extend(plans.iter().map(|(plan, _)| plan.image.clone()));
+    begun.descriptions.insert(key, description.into());
+    begun.check_room()?;
+    // It exists before the manifest names the files. So a writer that removes them removes it too.
+    let ending = directory.draft()?;
+    directory.change(|manifest| *manifest = begun)?;
     let written =
         plans.into_iter().map(|(plan, mut source)| write_image(directory, plan, &mut source, options));
-    let written = written.collect::<Result<Vec<_>>>()?;
-    directory.change(|manifest| {
+    // A lost lock explains any other error, such as a file that has vanished.
+    let written =
+        written.collect::<Result<Vec<_>>>().or_else(|error| directory.check_current().and(Err(error)))?;
+    directory.change_through(&ending, |manifest| {
         manifest.images.truncate(manifest.images.len() - written.len());
         manifest.images.extend(written.iter().map(|one| one.image.clone()));
     })?;
@@ -162,6 +167,7 @@ impl<'d> ImageWriter<'d> {
     /// Begins the file under a temporary name. qemu compresses only whole clusters, so the size is rounded up at first.
     fn begin(directory: &'d Directory, plan: Plan, cluster: u64, compresses: bool) -> Result<Self> {
         let (image, file) = (&plan.image, partial(&plan.image.file));
+        directory.check_current()?;
         directory.create(&file)?;
         qemu::create(
             directory,

@@ -2,6 +2,8 @@
 
 mod damage;
 mod life;
+mod limits;
+mod lost_lock;
 mod old;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,6 +90,7 @@ struct Rig {
     every_s: Option<u64>,
     wish: Wish,
     keep: Option<&'static str>,
+    format: Format,
     /// What each backup has to hold.
     taken: BTreeMap<PointId, Blocks>,
     bookmarks: Vec<PointId>,
@@ -112,6 +115,7 @@ impl Rig {
                 every_s,
                 wish,
                 keep,
+                format: Format::Second,
                 taken,
                 bookmarks,
                 draws,
@@ -142,7 +146,7 @@ impl Rig {
     }
 
     fn open(&self) -> Directory {
-        Directory::for_writing(&self.path, &Interrupt::default()).unwrap()
+        Directory::for_writing(&self.path, self.format, &Interrupt::default()).unwrap()
     }
 
     /// Lets an hour pass, and does what `blkrepl backup` does.

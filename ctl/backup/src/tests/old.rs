@@ -38,6 +38,24 @@ fn an_old_chain_restores_and_goes_on_without_a_changed_file() {
 }
 
 #[test]
+fn a_held_level_holds_the_format_and_never_lowers_it() {
+    let Some((_top, mut rig)) = with_old_chain("backup_held") else { return };
+    let format = |rig: &Rig| {
+        let files = rig.files();
+        let manifest: serde_json::Value = serde_json::from_slice(&files["manifest.json"]).unwrap();
+        (manifest["format"].as_u64().unwrap(), files.contains_key("manifest-copy.json"))
+    };
+    rig.keep = Some("2x1h");
+    for (level, wanted) in [(11, (1, false)), (12, (2, true)), (11, (2, true))] {
+        rig.format = Format::at(level);
+        rig.work(3);
+        assert!(rig.back_up().image.base.is_some());
+        assert_eq!(format(&rig), wanted, "at level {level}");
+    }
+    rig.check_all();
+}
+
+#[test]
 fn damage_in_an_old_chain_is_found_and_gets_no_sums() {
     let Some((_top, mut rig)) = with_old_chain("backup_old_damage") else { return };
     let (listed, now) = (rig.listed(), rig.blocks.clone());

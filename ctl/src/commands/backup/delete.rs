@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_api::RefusalKind;
 use blkrepl_api::size::bytes;
 use blkrepl_api::when;
-use blkrepl_backup::Directory;
+use blkrepl_backup::{Directory, Format};
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
@@ -44,7 +44,7 @@ impl BackupDeleteArgs {
         }
         self.confirm.consent(&planned.text)?;
         let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let mut directory = Directory::for_writing(&self.dir, &interrupt)?;
+        let mut directory = Directory::for_writing(&self.dir, Format::First, &interrupt)?;
         let stored = |directory: &Directory| {
             directory.manifest().images.iter().map(|image| image.file_bytes).sum::<u64>()
         };

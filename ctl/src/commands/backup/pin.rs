@@ -3,8 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use blkrepl_backup::Directory;
+use blkrepl_api::Refusal;
+use blkrepl_backup::{Directory, Format};
+use blkrepl_cluster::Level;
 use blkrepl_host::args::local_path;
+use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
@@ -33,9 +36,10 @@ pub(crate) struct BackupPinArgs {
 impl BackupPinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         // This refuses a directory without backups, which the next step would set up.
-        Directory::for_listing(&self.dir)?;
+        let is_old = Directory::for_listing(&self.dir)?.manifest().is_old();
+        let format = if is_old && !self.off { format_for_pin(invocation)? } else { Format::First };
         let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let mut directory = Directory::for_writing(&self.dir, &interrupt)?;
+        let mut directory = Directory::for_writing(&self.dir, format, &interrupt)?;
         let changed =
             Changed::of(&find(&directory, &self.backups)?, if self.off { "unpinned" } else { "pinned" });
         directory.change(|manifest| {
@@ -45,4 +49,19 @@ impl BackupPinArgs {
         })?;
         invocation.print(&changed, || changed.text.clone())
     }
+}
+
+/// The format that keeps release 0.4.0 from pruning a pinned backup, if the cluster is known to have left that release.
+fn format_for_pin(invocation: &Invocation) -> Result<Format, Refusal> {
+    let Ok(status) = invocation.partial_status(&[]) else {
+        console::err("release 0.4.0 can still use this directory, and its --keep ignores pins");
+        return Ok(Format::First);
+    };
+    check_lasts(status.feature_level)?;
+    Ok(Format::at(status.feature_level))
+}
+
+/// Fails at a feature level from which a node can return to a release that ignores pins.
+pub(super) fn check_lasts(level: u32) -> Result<(), Refusal> {
+    Refusal::unless_level(level, Level::PLANS, "pin backups")
 }

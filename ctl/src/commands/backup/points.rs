@@ -8,6 +8,7 @@ use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_host::console;
+use blkrepl_host::errors::with_next_step;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
@@ -100,6 +101,8 @@ impl<'a> Points<'a> {
 
     fn tidy_volume(&self, directory: &Directory, volume: &str) -> Result<(), Refusal> {
         let points = points_of(self.invocation, volume)?.points;
+        // After a lost lock, the points of the next backup would look like remains. Later ones are not in this list.
+        directory.check_current().map_err(|error| RefusalKind::Overtaken.with(with_next_step(&error)))?;
         let newest_first = points.iter().rev().filter(|point| point.origin == Origin::Backup);
         let (own, others): (Vec<&PointView>, Vec<_>) =
             newest_first.partition(|point| point.name.starts_with(&self.prefix));

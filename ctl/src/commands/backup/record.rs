@@ -205,7 +205,12 @@ impl<'a> Record<'a> {
 
     /// Records what the directory holds, unless the cluster knows that. `findings` are those of a check just now.
     pub(super) fn holdings(&self, directory: &Directory, findings: Option<&Findings>) {
-        let (survey, mut news) = (Survey::new(directory, findings, when::now()), Vec::new());
+        let survey = Survey::new(directory, findings, when::now());
+        if directory.check_current().is_err() {
+            // The command that has changed the directory tells the cluster.
+            return;
+        }
+        let mut news = Vec::new();
         for volume in self.volumes.iter().filter(|_| self.status.feature_level >= Level::PLANS.into()) {
             let mut holding = survey.holding(&volume.id);
             // A timer may have several disks at one path in turn.

@@ -9,7 +9,8 @@ use blkrepl_api::plans::{CHECK_INTERVAL_S, GroupView, PlanView, is_due};
 use blkrepl_api::request::JobEnd;
 use blkrepl_api::when;
 use blkrepl_api::{RefusalKind, client, request};
-use blkrepl_backup::{Directory, Options, Wish};
+use blkrepl_backup::{Directory, Format, Options, Wish};
+use blkrepl_cluster::Level;
 use blkrepl_disks::backup_target;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
@@ -119,7 +120,7 @@ impl BackupRunArgs {
         let (settings, to) = (&plan.spec.settings, Path::new(&group.place));
         let open = || {
             check_target(plan)?;
-            let directory = Directory::for_writing(to, interrupt)?;
+            let directory = Directory::for_writing(to, Format::at(Level::PLANS.into()), interrupt)?;
             // The target may have been unmounted during the wait for the lock.
             check_target(plan).map(|()| directory)
         };

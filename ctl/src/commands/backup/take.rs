@@ -9,7 +9,7 @@ use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, time};
-use blkrepl_backup::{Backup, Directory, Options, Wish};
+use blkrepl_backup::{Backup, Directory, Format, Options, Wish};
 use blkrepl_cluster::Retention;
 use blkrepl_host::args::any_path;
 use blkrepl_host::remote_place::check_local;
@@ -107,6 +107,9 @@ impl TakeArgs {
         // This is no error of usage, so that health learns of a timer that has such a directory.
         check_local(to, Path::new("."))
             .map_err(|remote| failed(Refusal::invalid(remote.to_string()).into()))?;
+        if self.pin {
+            super::pin::check_lasts(status.feature_level).map_err(|refusal| failed(refusal.into()))?;
+        }
         let job = Job {
             invocation,
             interrupt,
@@ -122,7 +125,7 @@ impl TakeArgs {
         let mut directory = blkrepl_backup::check_installed()
             .and_then(|()| record.check_own())
             .and_then(|()| record.check_there(self.every.is_some()))
-            .and_then(|()| Directory::for_writing(to, interrupt))
+            .and_then(|()| Directory::for_writing(to, Format::at(status.feature_level), interrupt))
             .map_err(failed)?;
         let is_recent = |backup: &Backup<'_>| {
             self.every.is_some_and(|every| {

@@ -6,8 +6,10 @@ mod keeping;
 mod life;
 mod manual;
 mod mishaps;
+mod places;
 mod plans;
 mod s3;
+mod way_back;
 mod whole_service;
 
 use std::collections::BTreeSet;

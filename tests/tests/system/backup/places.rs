@@ -1,0 +1,103 @@
+//! Places that are not what they seem: remote ones, one whose lock is lost, and another one each night.
+
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Result, ensure};
+use blkrepl_tests::cluster::SYNC_LIMIT;
+use blkrepl_tests::proc::refused;
+use blkrepl_tests::status::ask;
+use blkrepl_tests::{Cluster, ClusterOptions};
+use serde_json::{Value, json};
+
+use super::{
+    Held, MIB, Model, check_file, check_no_remains, command, file_of, findings, json, listed, points, shell,
+    with_backups,
+};
+
+const BACKUP: &str = "backup vol0 --to DIR";
+const DAY: u64 = 86_400;
+
+#[test]
+fn a_remote_place_is_refused_and_a_local_one_of_that_name_is_not() {
+    with_backups("backup_remote", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        refuses_remote_places(cluster, top)?;
+        // An earlier release has made such a folder, and the timer still names it.
+        shell(cluster, "n1", top, "blkrepl backup vol0 --to ./s3:shop --every 1d")?.ok()?;
+        refused(&shell(cluster, "n1", top, "blkrepl backup vol0 --to s3:shop --every 1d")?, &["./s3:shop"])?;
+        findings(cluster, &["backup_failed"])?;
+        let check = shell(cluster, "n1", top, "blkrepl backup check s3:shop")?;
+        ensure!(check.code() == 2 && check.stderr.contains("nothing has uploaded it"), "{}", check.text());
+        let script = "blkrepl backup check ./s3:shop; blkrepl backup forget vol0 --to s3:shop";
+        shell(cluster, "n1", top, script)?.ok()?;
+        findings(cluster, &[]).map(drop)
+    });
+}
+
+fn refuses_remote_places(cluster: &Cluster, top: &Path) -> Result<()> {
+    for line in [
+        "backup vol0 --to s3:shop",
+        "backup vol0 --to s3://shop/db",
+        "backup plan vol0 --to vault:db",
+        "backup list vault:db",
+        "restore --from s3://shop/db",
+        "snapshot send vol0@one --to root@nas:one.stream",
+        "snapshot receive copy --from nas:one.stream",
+        "support-bundle --output nas:bundle.tar.gz",
+        "client add web --dir web:certificates",
+    ] {
+        let done = shell(cluster, "n1", top, &format!("blkrepl {line}"))?;
+        ensure!(
+            done.code() != 0 && done.stderr.contains("looks like a remote place"),
+            "{line}: {}",
+            done.text()
+        );
+        ensure!(fs::read_dir(top)?.next().is_none(), "{line} has made a file");
+    }
+    let script =
+        r#"printf '[backup.db]\nvolumes = ["vol0"]\nto = "//no-such-server/db"\n' | blkrepl apply -"#;
+    refused(&shell(cluster, "n1", top, script)?, &["looks like a remote place"])
+}
+
+#[test]
+fn a_backup_that_has_lost_its_lock_leaves_the_next_one_and_its_bookmark_alone() {
+    with_backups("backup_lost_lock", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("vol0");
+        let mut model = Model::blank("vol0", MIB, 7);
+        model.touch(cluster)?;
+        let mut late = Held::before_copying(command(cluster, "n1", dir, BACKUP), top)?;
+        fs::remove_file(dir.join("lock"))?;
+        model.touch(cluster)?;
+        let next = json(command(cluster, "n2", dir, BACKUP))?;
+        fs::write(late.gate.join("open"), "")?;
+        let code = late.process.wait(SYNC_LIMIT)?.code();
+        ensure!(listed(dir)?.len() == 1, "the later backup is gone");
+        check_file(dir, file_of(&next), &model.content)?;
+        check_no_remains(dir)?;
+        ensure!(points(cluster, "vol0")? == ["bookmark"], "the later backup has lost its bookmark");
+        let said = late.process.output();
+        ensure!(code == Some(1) && said.contains("has lost its lock"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_tool_may_record_another_archive_each_night() {
+    with_backups("backup_archives", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+        let record = |days_ago: u64| {
+            let place = format!("s3://shop/db-{}.tar", 9 - days_ago);
+            let time = now - days_ago * DAY;
+            let request = json!({"op": "backup_record", "volume": "vol0", "time": time, "place": place, "due_within": DAY});
+            ask::<Value>(&cluster.node("n1")?.admin, &request)
+        };
+        record(3)?;
+        record(2)?;
+        findings(cluster, &["backup_overdue"])?;
+        record(0)?;
+        findings(cluster, &[])?;
+        shell(cluster, "n1", top, "blkrepl backup forget vol0 --to s3://shop/db-9.tar")?.ok()?;
+        findings(cluster, &["backup_overdue"]).map(drop)
+    });
+}
