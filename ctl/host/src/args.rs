@@ -9,7 +9,7 @@ use crate::remote_place::check_local;
 
 /// Parses a path. Refuses text that looks like a remote place, unless a local file has that name.
 pub fn path() -> impl TypedValueParser<Value = PathBuf> {
-    any_path().try_map(|path| match check_local(&path, Path::new(".")) {
+    any_path().try_map(|path| match check_local(&path) {
         Err(remote) if !remote.exists() => Err(remote),
         _ => Ok(path),
     })
@@ -17,7 +17,7 @@ pub fn path() -> impl TypedValueParser<Value = PathBuf> {
 
 /// Parses the path of something that a user may want on another machine. Refuses text that looks like a remote place.
 pub fn local_path() -> impl TypedValueParser<Value = PathBuf> {
-    any_path().try_map(|path| check_local(&path, Path::new(".")).map(|()| path))
+    any_path().try_map(|path| check_local(&path).map(|()| path))
 }
 
 /// Parses a path, and expands a leading `~` to the user's home directory: shells do not expand it in `--dir=~/blk`.

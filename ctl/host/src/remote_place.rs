@@ -37,14 +37,13 @@ impl RemotePlace {
     }
 }
 
-/// Fails for `s3://shop/db`, `vault:db`, `user@host:/srv`, `//server/share` and the like. A relative path begins at
-/// `base`.
+/// Fails for `s3://shop/db`, `vault:db`, `user@host:/srv`, `//server/share` and the like.
 ///
 /// # Errors
 /// Says how to name a local file of that name.
-pub fn check_local(path: &Path, base: &Path) -> Result<(), RemotePlace> {
+pub fn check_local(path: &Path) -> Result<(), RemotePlace> {
     if looks_remote(&path.to_string_lossy()) {
-        return Err(RemotePlace { path: path.into(), exists: base.join(path).exists() });
+        return Err(RemotePlace { path: path.into(), exists: path.exists() });
     }
     Ok(())
 }

@@ -203,10 +203,7 @@ impl Checker<'_> {
                 format!("'{}': ~ is not expanded in this file; write the absolute path", path.display());
             return self.refuse(given, key, problem);
         }
-        match crate::remote_place::check_local(path, base) {
-            Err(remote) if !remote.exists() => self.refuse(given, key, remote.to_string()),
-            _ => Ok(Some(base.join(path))),
-        }
+        Ok(Some(base.join(path)))
     }
 
     fn socket<V>(&self, at: &Spanned<V>, key: &str, path: PathBuf) -> Result<PathBuf, ConfigError> {

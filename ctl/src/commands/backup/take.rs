@@ -1,6 +1,6 @@
 //! `blkrepl backup VOLUMES --to DIR`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
@@ -105,8 +105,7 @@ impl TakeArgs {
             retold(&error, |why| format!("no backup was made: {why}"))
         };
         // This is no error of usage, so that health learns of a timer that has such a directory.
-        check_local(to, Path::new("."))
-            .map_err(|remote| failed(Refusal::invalid(remote.to_string()).into()))?;
+        check_local(to).map_err(|remote| failed(Refusal::invalid(remote.to_string()).into()))?;
         if self.pin {
             super::pin::check_lasts(status.feature_level).map_err(|refusal| failed(refusal.into()))?;
         }

@@ -52,7 +52,7 @@ pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Resu
         "to" => {
             // `place_of` would take //server/share for a local path. A plan refuses all other remote places.
             if text.starts_with('/') {
-                check_local(Path::new(&text), Path::new("/"))?;
+                check_local(Path::new(&text))?;
             }
             settings.to = place_of(&text);
         }
