@@ -73,7 +73,7 @@ pub struct Directory {
 
 impl Directory {
     /// Opens the directory for this process alone. Makes it if need be, but not its parent, whose absence suggests a
-    /// typing error or a file system that is not mounted. A change raises the manifest to `format`, but never lowers it.
+    /// typing error or a file system that is not mounted. A change raises the manifest to at least `format`.
     pub fn for_writing(path: &Path, format: Format, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
         match DirBuilder::new().mode(0o700).create(path) {

@@ -89,7 +89,9 @@ fn a_tool_may_record_another_archive_each_night() {
         let record = |days_ago: u64| {
             let place = format!("s3://shop/db-{}.tar", 9 - days_ago);
             let time = now - days_ago * DAY;
-            let request = json!({"op": "backup_record", "volume": "vol0", "time": time, "place": place, "due_within": DAY});
+            let request = json!({
+                "op": "backup_record", "volume": "vol0", "time": time, "place": place, "due_within": DAY
+            });
             ask::<Value>(&cluster.node("n1")?.admin, &request)
         };
         record(3)?;
