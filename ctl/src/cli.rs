@@ -1,11 +1,12 @@
 //! The list of commands, and the flags that all of them take.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use blkrepl_host::args::any_path;
 use blkrepl_node::activation::Passed;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::help::{self, examples};
 use crate::run::{self, Invocation};
@@ -149,13 +150,16 @@ pub fn tree() -> clap::Command {
     help::with_groups(Cli::command())
 }
 
+/// Parses a command line, whose first word is the program.
+fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    commands::backup::of_volume_with_command_name(tree, words)
+        .map_or_else(|| tree().try_get_matches_from(words), Ok)
+}
+
 /// Parses this process' command line and runs the command. `passed` are the sockets from a service manager, which only
 /// `serve` uses. Wrong usage ends the process with exit code 2.
 pub fn main(passed: anyhow::Result<Vec<Passed>>) -> ExitCode {
-    let parsed = tree().try_get_matches().or_else(|error| {
-        let words = commands::backup::with_volume_last(std::env::args_os().collect());
-        words.and_then(|words| tree().try_get_matches_from(words).ok()).ok_or(error)
-    });
+    let parsed = parse(&Vec::from_iter(std::env::args_os()));
     let parsed = parsed.and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = parsed.unwrap_or_else(|error| commands::check::exit_for(&error, &tree()));
     let invocation = cli.invocation();
@@ -189,6 +193,33 @@ mod tests {
         let cli = Cli::try_parse_from(["blkrepl", "--admin", "/a.sock", "status", "--json"]).unwrap();
         assert_eq!(cli.invocation().socket, PathBuf::from("/a.sock"));
         assert!(cli.json && matches!(cli.command, Command::Status(_)));
+    }
+
+    #[test]
+    fn a_volume_may_be_named_like_a_later_command_of_backup() {
+        let backup = |line: &str| {
+            let mut found = parse(&Vec::from_iter(format!("blkrepl {line}").split(' ').map(OsString::from)))?;
+            let backup = found.subcommand_matches("backup").unwrap().clone();
+            Cli::from_arg_matches_mut(&mut found).map(|_| backup)
+        };
+        for name in ["plan", "run", "require", "delete", "pin"] {
+            for line in [
+                "backup NAME --to d",
+                "backup --to d NAME",
+                "backup --to d NAME --full",
+                "backup --json --keep 7x1d NAME --to=d",
+                "backup --to run NAME",
+                "--admin backup backup NAME --to d",
+            ] {
+                let found = backup(&line.replace("NAME", name)).unwrap();
+                assert_eq!(found.get_one::<Vec<String>>("volumes").unwrap(), &[name], "{line}");
+                assert_eq!(found.subcommand_name(), None, "{line}");
+            }
+        }
+        for line in ["plan", "plan run --to d", "run plan", "require on", "pin d b", "forget run --to d"] {
+            assert_eq!(backup(&format!("backup {line}")).unwrap().subcommand_name(), line.split(' ').next());
+        }
+        assert!(backup("backup forget --to run").is_err() && backup("backup run").is_err());
     }
 
     #[test]

@@ -90,12 +90,21 @@ impl BackupArgs {
     }
 }
 
-/// Release 0.4.0 takes `backup run --to DIR` for a backup of the volume `run`. Returns such a command line in the form
-/// that means the same today; `None` for any other.
-pub(crate) fn with_volume_last(mut words: Vec<std::ffi::OsString>) -> Option<Vec<std::ffi::OsString>> {
-    let at = words.iter().position(|word| word == "backup")? + 1;
-    ["plan", "run", "require", "delete", "pin"].contains(&words.get(at)?.to_str()?).then(|| {
-        let volume = words.remove(at);
-        [words, vec!["--".into(), volume]].concat()
-    })
+/// The commands of `backup` whose names release 0.4.0 takes for volumes.
+const LATER_COMMANDS: [&str; 5] = ["plan", "run", "require", "delete", "pin"];
+
+/// Parses a backup of a volume that is named like one of the [`LATER_COMMANDS`], such as `backup --to DIR run`.
+/// Returns `None` for any other command line. No valid use of those commands has `--to` and no further name.
+pub(crate) fn of_volume_with_command_name(
+    tree: impl FnOnce() -> clap::Command,
+    words: &[std::ffi::OsString],
+) -> Option<clap::ArgMatches> {
+    let is_later = |word: &std::ffi::OsStr| LATER_COMMANDS.iter().any(|name| word == *name);
+    if !words.iter().any(|word| is_later(word)) {
+        return None;
+    }
+    let without_commands = take::TakeArgs::augment_args(clap::Command::new("backup"));
+    let found = tree().mut_subcommand("backup", |_| without_commands).try_get_matches_from(words).ok()?;
+    let volumes = found.subcommand_matches("backup")?.get_raw("volumes")?.next()?;
+    is_later(volumes).then_some(found)
 }
