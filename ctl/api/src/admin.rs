@@ -7,6 +7,7 @@ use std::time::Duration;
 use blkrepl_cluster::Level;
 
 use crate::client::{self, ANSWER_TIMEOUT};
+use crate::services::ServiceAction;
 use crate::snapshots::VolumeSnapshots;
 use crate::{Done, Refusal, RefusalKind, Request, StatusView, TypedRequest, VolumeView, request};
 
@@ -29,7 +30,21 @@ impl Admin {
 
     /// Sends one request.
     pub fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
-        Ok(client::ask(&self.socket, request, ANSWER_TIMEOUT)?)
+        let request = request.clone().into();
+        self.check_kept(&request)?;
+        Ok(client::ask_as(&self.socket, &request, ANSWER_TIMEOUT)?)
+    }
+
+    /// Fails if a node of an earlier release would accept the request, but not keep all of it. Such a node refuses the
+    /// unknown fields of every request, except in the description of a service.
+    fn check_kept(&self, request: &Request) -> Result<(), Refusal> {
+        match request {
+            Request::Service(request::Service {
+                action: ServiceAction::Create { spec, .. } | ServiceAction::Update(spec),
+                ..
+            }) => spec.needed_levels().try_for_each(|(level, what)| self.check_level(level, what)),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until the node knows every change from before this command, so that the command builds on no old status.
@@ -89,6 +104,7 @@ impl Admin {
         volume: Option<&str>,
         progress: &mut dyn FnMut(&str),
     ) -> Result<Done, Refusal> {
+        self.check_kept(request)?;
         let mut pause = STEP_INTERVAL.0;
         let (mut first, mut reached) = (None, (None, None));
         loop {

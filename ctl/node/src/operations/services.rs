@@ -100,15 +100,7 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
     if let ServiceAction::Create { spec, .. } | ServiceAction::Update(spec) = action {
         check_name(name).map_err(Refusal::invalid)?;
         spec.validate().map_err(Refusal::invalid)?;
-        if spec.needs_health_level() {
-            check_level(state, Level::HEALTH, "run OCF agents, or a service on every node")?;
-        }
-        if !spec.via.is_nbd() {
-            check_level(state, Level::FLEET, "map the volumes of a service via ublk")?;
-        }
-        if !spec.snapshot.is_unused() {
-            check_level(state, Level::SNAPSHOTS, "run commands around a snapshot")?;
-        }
+        spec.needed_levels().try_for_each(|(level, what)| check_level(state, level, what))?;
         spec.volumes.iter().try_for_each(|used| find_volume(state, &used.name).map(drop))?;
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
         for node in state.nodes.values() {

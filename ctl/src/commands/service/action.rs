@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::services::{self, ServiceAction, ServiceState, ServiceView};
 use blkrepl_api::{Refusal, RefusalKind, request};
-use blkrepl_cluster::Level;
 use blkrepl_cluster::service::{ServiceSpec, base_name};
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
@@ -45,18 +44,6 @@ pub(crate) fn send(
     action: &ServiceAction,
     waits: bool,
 ) -> anyhow::Result<()> {
-    // An older node would drop the keys that it does not know.
-    if let ServiceAction::Create { spec, .. } | ServiceAction::Update(spec) = action {
-        if spec.every_node {
-            invocation.check_level(Level::HEALTH, "run a service on every node")?;
-        }
-        if !spec.via.is_nbd() {
-            invocation.check_level(Level::FLEET, "map the volumes of a service via ublk")?;
-        }
-        if !spec.snapshot.is_unused() {
-            invocation.check_level(Level::SNAPSHOTS, "run commands around a snapshot")?;
-        }
-    }
     let before = if waits { find(&all(invocation)?, name).ok().cloned() } else { None };
     let mut done = invocation.ask(&request::Service { name: name.into(), action: action.clone() })?;
     if waits {

@@ -12,7 +12,7 @@ use super::hooks::SnapshotHooks;
 use super::ocf::OcfAgent;
 use crate::refused::Refused;
 use crate::state::TIMEOUT_MAX;
-use crate::{Via, codec};
+use crate::{Level, Via, codec};
 
 /// Longest description, in bytes of JSON.
 pub(crate) const SPEC_BYTES_MAX: usize = 4096;
@@ -343,10 +343,21 @@ impl ServiceSpec {
         twice.map_or(Ok(()), |resource| Err(Refused::Invalid(format!("{resource} is named twice"))))
     }
 
-    /// True if the description has a part that nodes below [`Level::HEALTH`](crate::level::Level::HEALTH) do not know.
+    /// True if the description has a part that nodes below [`Level::HEALTH`] do not know.
     #[must_use]
     pub fn needs_health_level(&self) -> bool {
         self.every_node || self.start.iter().any(|step| matches!(step, Step::Ocf(_)))
+    }
+
+    /// The feature levels that parts of the description need, each with what an earlier release cannot do. A node of
+    /// such a release would drop the part, or take it for something else.
+    pub fn needed_levels(&self) -> impl Iterator<Item = (Level, &'static str)> {
+        let parts = [
+            (self.needs_health_level(), Level::HEALTH, "run OCF agents, or a service on every node"),
+            (!self.snapshot.is_unused(), Level::SNAPSHOTS, "run commands around a snapshot"),
+            (!self.via.is_nbd(), Level::FLEET, "map the volumes of a service via ublk"),
+        ];
+        parts.into_iter().filter(|(is_used, ..)| *is_used).map(|(_, level, what)| (level, what))
     }
 
     /// The resources that the service needs exclusively, each as text such as "volume db".
