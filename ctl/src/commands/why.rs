@@ -2,7 +2,7 @@
 
 use blkrepl_api::recovery::{self, Recovery};
 use blkrepl_api::why::{self, WhyView};
-use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_api::{RefusalKind, request};
 use clap::Args;
 use serde::Serialize;
 
@@ -53,8 +53,8 @@ impl WhyArgs {
                 let bare = status.services.iter().find(|service| service.name == *name);
                 let bare =
                     bare.map(|_| format!("service {name} has no volume; see `blkrepl service show {name}`"));
-                let recovery =
-                    Recovery::of_service(&status, name).ok_or(bare.map_or(unknown, Refusal::invalid))?;
+                let recovery = Recovery::of_service(&status, name)
+                    .ok_or(bare.map_or(unknown, |text| RefusalKind::NotFound.with(text)))?;
                 Explained { volume: None, recovery: Some(recovery) }
             }
             view => {

@@ -1,7 +1,10 @@
 //! Requests about pools.
 
+use blkrepl_cluster::pools::Backing;
 use clap::{Args, ValueHint};
 use serde::{Deserialize, Serialize};
+
+use crate::Refusal;
 
 use crate::storage::{parse_overbook, parse_percent};
 
@@ -29,6 +32,28 @@ pub struct PoolAdd {
     #[arg(long, requires = "dir")]
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub replaced: bool,
+}
+
+impl PoolAdd {
+    /// The storage that the request names.
+    ///
+    /// # Errors
+    /// It names none, or both kinds, or the path or a name is malformed.
+    pub fn backing(&self) -> Result<Backing, Refusal> {
+        let backing = match (&self.dir, &self.lvm) {
+            (Some(dir), None) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
+            (Some(dir), None) => Backing::Dir(dir.clone()),
+            (None, Some(lvm)) => {
+                let lvm = lvm.strip_prefix("/dev/").unwrap_or(lvm);
+                let (group, thin) =
+                    lvm.split_once('/').map_or((lvm, None), |(group, thin)| (group, Some(thin)));
+                Backing::Lvm { group: group.into(), thin: thin.map(Into::into) }
+            }
+            _ => return Err(Refusal::invalid("a pool is either a directory (--dir) or on LVM (--lvm)")),
+        };
+        backing.check().map_err(Refusal::invalid)?;
+        Ok(backing)
+    }
 }
 
 /// Change the limits of a pool; what is not named stays.

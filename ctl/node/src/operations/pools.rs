@@ -8,7 +8,7 @@ use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{Room, StorageView, limits_text};
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::pools::{Backing, PoolOp};
+use blkrepl_cluster::pools::PoolOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_disks::pool;
@@ -48,33 +48,19 @@ fn find_nodes(state: &ClusterState, names: &[String]) -> Result<Vec<NodeId>, Ref
     Ok(nodes)
 }
 
-fn backing(request: &PoolAdd) -> Result<Backing, Refusal> {
-    let backing = match (&request.dir, &request.lvm) {
-        (Some(dir), None) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
-        (Some(dir), None) => Backing::Dir(dir.clone()),
-        (None, Some(lvm)) => {
-            let lvm = lvm.strip_prefix("/dev/").unwrap_or(lvm);
-            let (group, thin) = lvm.split_once('/').map_or((lvm, None), |(group, thin)| (group, Some(thin)));
-            Backing::Lvm { group: group.into(), thin: thin.map(Into::into) }
-        }
-        _ => return Err(Refusal::invalid("a pool is either a directory (--dir) or on LVM (--lvm)")),
-    };
-    backing.check().map_err(Refusal::invalid)?;
-    Ok(backing)
-}
-
 /// Gives nodes a pool, after each of them has found its storage.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done, Refusal> {
     let (state, name) = (ops.state(), &request.pool);
     check_name(name).map_err(Refusal::invalid)?;
-    let backing = backing(request)?;
+    let backing = request.backing()?;
     check_level(&state, Level::HEALTH, "use pools")?;
     let nodes = find_nodes(&state, &request.nodes)?;
     if nodes.is_empty() {
         return Err(Refusal::invalid("name the nodes that get the pool with --on"));
     }
     let op = PoolOp::Add { name: name.clone(), nodes: nodes.clone(), backing: backing.clone() };
-    ops.cluster.judge(ClusterOp::Pool(op.clone()))?;
+    // Programs for release 0.4.0 know a conflict and the maximum of pools by this kind.
+    ops.cluster.judge(ClusterOp::Pool(op.clone())).map_err(Refusal::invalid)?;
     ops.cluster.check_quorum().await?;
     // A repeated command must not mark the empty mount point of a pool whose file system is not mounted.
     let is_marked = |id: &NodeId| {

@@ -11,8 +11,8 @@ use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::pools::{
-    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, POOLS_MAX, Placement, PoolOp, RESERVATIONS_MAX,
-    RESTORE_AFTER_S, Restore, Site,
+    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Placement, PoolOp, RESERVATIONS_MAX,
+    RESTORE_AFTER_S, Restore, Site, check_new_pool,
 };
 
 /// `origin` is the node that requested the change.
@@ -63,16 +63,7 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
     backing.check()?;
     for &node in nodes {
         volumes::check_data_node(state, node)?;
-        let label = state.node_label(node);
-        // A pool that the node has already is no obstacle, so that the command can be repeated.
-        let others: Vec<_> =
-            state.pools.of(node).filter(|(n, b)| (n.as_str(), *b) != (name, backing)).collect();
-        if let Some((other, has)) = others.iter().find(|(other, has)| *other == name || *has == backing) {
-            return Err(Refused::Exists(format!("{label} has the pool {other} on {has} already")));
-        }
-        if others.len() >= POOLS_MAX {
-            return Err(Refused::NoRoom(format!("{label} has its maximum of {POOLS_MAX} pools")));
-        }
+        check_new_pool(&state.node_label(node), state.pools.of(node), name, backing)?;
     }
     for node in nodes {
         state.pools.by_node.entry(*node).or_default().insert(name.into(), backing.clone());
@@ -318,7 +309,8 @@ mod tests {
             c.refused(add("slow", &NODES, wrong));
         }
         assert_eq!(c.state.pools, before);
-        (1..POOLS_MAX).for_each(|n| c.must(add(&format!("p{n}"), &NODES, group(&format!("vg{n}")))));
+        (1..crate::pools::POOLS_MAX)
+            .for_each(|n| c.must(add(&format!("p{n}"), &NODES, group(&format!("vg{n}")))));
         assert!(c.refused(add("more", &NODES, group("more"))).contains("maximum"));
     }
 

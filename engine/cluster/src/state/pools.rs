@@ -84,6 +84,27 @@ impl fmt::Display for Backing {
     }
 }
 
+/// Checks that `node`, which has these `pools`, can get the pool `name`. A pool that the node has already is no
+/// obstacle, so that the command can be repeated.
+///
+/// # Errors
+/// Another pool has that name or that storage, or the node has its maximum of pools.
+pub fn check_new_pool<'a>(
+    node: &str,
+    pools: impl Iterator<Item = (&'a String, &'a Backing)>,
+    name: &str,
+    backing: &Backing,
+) -> Result<(), Refused> {
+    let others = Vec::from_iter(pools.filter(|(other, has)| *other != name || *has != backing));
+    if let Some((other, has)) = others.iter().find(|(other, has)| *other == name || *has == backing) {
+        return Err(Refused::Exists(format!("{node} has the pool {other} on {has} already")));
+    }
+    if others.len() >= POOLS_MAX {
+        return Err(Refused::NoRoom(format!("{node} has its maximum of {POOLS_MAX} pools")));
+    }
+    Ok(())
+}
+
 fn check_path(path: &str) -> Result<(), Refused> {
     if path.starts_with('/') && path.len() <= PATH_LEN_MAX && !path.contains(char::is_control) {
         return Ok(());
