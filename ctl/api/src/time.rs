@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use blkrepl_cluster::state::TIMEOUT_MAX;
+
 use crate::refusal::Refusal;
 
 /// The last second of the year 9999, counted from 1970. humantime cannot format a later date.
@@ -13,21 +15,32 @@ pub(crate) const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 /// # Errors
 /// The unit is `M`, which people write for minutes and for months.
 pub fn with_unit(text: &str) -> Result<Option<Duration>, Refusal> {
-    let time = humantime::parse_duration(&text.trim().to_lowercase()).ok();
+    with_unit_up_to(text, Duration::MAX)
+}
+
+/// As [`with_unit`], for an option that takes no more than `longest`. `M` is minutes where months would exceed that.
+fn with_unit_up_to(text: &str, longest: Duration) -> Result<Option<Duration>, Refusal> {
+    let read = |text: &str| humantime::parse_duration(&text.trim().to_lowercase()).ok();
+    let time = read(text);
     if time.is_some() && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         let (minutes, months) = (text.trim().replace('M', "min"), text.trim().replace('M', "months"));
-        return Err(Refusal::invalid(format!("M may mean minutes or months; write {minutes} or {months}")));
+        if read(&months).is_none_or(|months| months <= longest) {
+            return Err(Refusal::invalid(format!(
+                "M may mean minutes or months; write {minutes} or {months}"
+            )));
+        }
     }
     Ok(time)
 }
 
-/// As [`with_unit`], but a bare number is seconds, and may have a fraction.
+/// As [`with_unit`], but a bare number is seconds, and may have a fraction. `M` is minutes where months would exceed
+/// `longest`. The caller checks that bound.
 ///
 /// # Errors
 /// As [`with_unit`].
-pub fn parse_time(text: &str) -> Result<Option<Duration>, Refusal> {
+pub fn parse_time(text: &str, longest: Duration) -> Result<Option<Duration>, Refusal> {
     let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    Ok(seconds.or(with_unit(text)?))
+    Ok(seconds.or(with_unit_up_to(text, longest)?))
 }
 
 /// The parser of an option that needs a unit, because a bare number may be meant as days. Drops fractions of a second.
@@ -73,7 +86,10 @@ fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) ->
         let (time, unit) = (time.as_nanos(), unit.as_nanos());
         u64::try_from(time / unit).ok().filter(|_| time % unit == 0)
     };
-    let count = text.trim().parse().ok().or(with_unit(text)?.and_then(whole));
+    // A range without a real end is that of a timeout or an interval, which the cluster limits.
+    let end = u32::try_from(*range.end()).ok().filter(|end| *end < u32::MAX);
+    let longest = end.map_or(TIMEOUT_MAX, |end| unit * end);
+    let count = text.trim().parse().ok().or(with_unit_up_to(text, longest)?.and_then(whole));
     let count = count.ok_or_else(|| {
         Refusal::invalid(format!("give a whole number of {name}, or a time such as 2s or 1m30s"))
     })?;
@@ -93,7 +109,7 @@ mod tests {
         assert_eq!([ms("120"), s("120")], [Ok(120), Ok(120)]);
         for text in ["120s", "2m", "2MIN", "2 min", "1m 60s", "120000ms", " 120s "] {
             assert_eq!([ms(text), s(text)], [Ok(120_000), Ok(120)], "{text}");
-            assert_eq!(parse_time(text), Ok(Some(Duration::from_secs(120))), "{text}");
+            assert_eq!(parse_time(text, Duration::MAX), Ok(Some(Duration::from_secs(120))), "{text}");
             assert_eq!(parse_period(text), Ok(120), "{text}");
         }
         assert_eq!([ms("1.5s"), ms("+7")], [Ok(1500), Ok(7)]);
@@ -101,12 +117,23 @@ mod tests {
 
     #[test]
     fn a_capital_m_is_refused_with_both_of_its_meanings() {
-        let refusals = [seconds(1..=u64::MAX)("30M"), millis(1..=u64::MAX)("30M"), parse_period(" 30M")];
-        for refusal in refusals.map(Result::unwrap_err).into_iter().chain(parse_time("30M").err()) {
+        let refusals = [seconds(1..=100_000_000)("30M"), parse_period(" 30M")];
+        for refusal in
+            refusals.map(Result::unwrap_err).into_iter().chain(parse_time("30M", Duration::MAX).err())
+        {
             assert_eq!(refusal.text, "M may mean minutes or months; write 30min or 30months");
         }
         assert_eq!(["30min", "1months"].map(parse_period), [Ok(1800), Ok(2_630_016)]);
-        assert!(parse_period("30").is_err() && parse_time("1H30M").is_err());
+        assert!(parse_period("30").is_err() && parse_time("1H30M", Duration::MAX).is_err());
+    }
+
+    #[test]
+    fn a_capital_m_is_minutes_where_the_option_takes_no_such_months() {
+        let up_to_a_year = seconds(1..=366 * 86_400);
+        assert_eq!([up_to_a_year("30M"), up_to_a_year("1H30M")], [Ok(1800), Ok(5400)]);
+        assert!(up_to_a_year("6M").is_err());
+        assert_eq!(millis(0..=u64::MAX)("2M"), Ok(120_000));
+        assert_eq!(parse_time("2M", TIMEOUT_MAX), Ok(Some(Duration::from_secs(120))));
     }
 
     #[test]

@@ -220,7 +220,7 @@ fn parse_block_size(text: &str) -> anyhow::Result<u32> {
 }
 
 fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
-    parse_time(text)?.filter(|time| *time <= TIME_MAX).ok_or_else(|| {
+    parse_time(text, TIME_MAX)?.filter(|time| *time <= TIME_MAX).ok_or_else(|| {
         anyhow!("'{text}' is not a time, such as 10, 0.5 or 2m, of up to {} seconds", TIME_MAX.as_secs())
     })
 }

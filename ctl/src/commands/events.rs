@@ -145,7 +145,8 @@ fn parse_since(text: &str) -> anyhow::Result<SystemTime> {
             .iter()
             .find_map(|rest| humantime::parse_rfc3339_weak(&format!("{text}{rest}")).ok())
     };
-    let since = parse_time(text)?.and_then(|age| SystemTime::now().checked_sub(age)).or_else(date);
+    let since =
+        parse_time(text, Duration::MAX)?.and_then(|age| SystemTime::now().checked_sub(age)).or_else(date);
     since.context("give an age such as 10m, or a time in UTC such as \"2026-01-31 18:00\"")
 }
 

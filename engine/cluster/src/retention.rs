@@ -180,12 +180,26 @@ fn take_rule<'a>(rest: &mut &'a str) -> Option<(u64, Period, &'a str)> {
     Some((count, period, unit))
 }
 
-/// True if a rule whose unit is `m` can as well be read as months: it follows a rule of days, as in `7x1d,12x5m`, or it
-/// divides a year and no rule of hours comes next, as in `12x1m,4x1w`.
-fn may_mean_months(minutes: Period, earlier: &[(usize, Period)], mut rest: &str) -> bool {
+/// True if a rule whose unit is `m` can as well be read as months.
+///
+/// It can after a rule of days, as in `7x1d,12x5m`. It can also if its period divides a year, as in `12x1m,4x1w`. But
+/// the unit is minutes if the rules after it grow from there, or if its span is whole half hours, as in `60x1m`, or
+/// would exceed ten years.
+fn may_mean_months(count: u64, minutes: Period, earlier: &[(usize, Period)], mut rest: &str) -> bool {
     let is_short = |period: Period| period.seconds() < DAY;
-    let leads_up = take_rule(&mut rest).is_some_and(|(_, next, _)| is_short(next));
-    !earlier.iter().all(|(_, period)| is_short(*period)) || 12 % (minutes.seconds() / 60) == 0 && !leads_up
+    if !earlier.iter().all(|(_, period)| is_short(*period)) {
+        return true;
+    }
+    let length = minutes.seconds() / 60;
+    let later = Vec::from_iter(std::iter::from_fn(|| Some(take_rule(&mut rest)?.1)));
+    let leads_up = match later[..] {
+        [next, ..] if is_short(next) => true,
+        [next, after, ..] => next.seconds() < after.seconds(),
+        _ => false,
+    };
+    let span = count * length;
+    let is_for_calendar = span <= 10 * 12 && !span.is_multiple_of(30);
+    12_u64.is_multiple_of(length) && is_for_calendar && !leads_up
 }
 
 impl FromStr for Retention {
@@ -204,7 +218,7 @@ impl FromStr for Retention {
             if !(1..=PERIOD_MAX).contains(&period.seconds()) {
                 return Err(Refused::Invalid("the period of a rule is 1 second to 10 years".into()));
             }
-            if unit == "M" || unit == "m" && may_mean_months(period, &rules, rest) {
+            if unit == "M" || unit == "m" && may_mean_months(count, period, &rules, rest) {
                 return Err(Refused::Invalid(format!(
                     "the unit {unit} is unclear here; write min for minutes, or mo for months"
                 )));
@@ -268,6 +282,11 @@ mod tests {
             (" 7 X 1 Day, 24xhourly ,", "24x1h,7x1d"),
             ("4x1w 12x1mo 2*10y", "4x1w,12x1mo,2x10y"),
             ("6x10min", "6x10min"),
+            ("60x1m", "60x1min"),
+            ("30x1m,7x1d", "30x1min,7x1d"),
+            ("20x3m", "20x3min"),
+            ("1000x1m", "1000x1min"),
+            ("10x1m,7x1d,4x1w", "10x1min,7x1d,4x1w"),
             ("6x10m,2x24h", "6x10min,2x1d"),
             ("60x1m,24x1H,12x1MO", "60x1min,24x1h,12x1mo"),
             ("3x90s,4x7d,1x12months", "3x90s,4x1w,1x1y"),
@@ -292,6 +311,8 @@ mod tests {
             ("7x99999999999999999999w", "1 second to 10 years"),
             ("7x1d,12x1m", "mo for months"),
             ("12x1m,4x1w,7x1d", "mo for months"),
+            ("7x1d,60x1m", "mo for months"),
+            ("36x1m", "mo for months"),
             ("4x3m", "mo for months"),
             ("12x1M", "mo for months"),
             ("6x10M,24x1h", "mo for months"),

@@ -1,7 +1,7 @@
 //! The flags that several commands of `mirror` have, and the printing of a token.
 
 use blkrepl_api::size::parse_rate;
-use blkrepl_api::time::{seconds, span};
+use blkrepl_api::time::{seconds, span, with_unit};
 use blkrepl_api::{Refusal, request};
 use blkrepl_cluster::mirrors::{Dials, FarSite};
 use blkrepl_host::config::address::Address;
@@ -33,8 +33,14 @@ pub(super) struct TokenArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     dial: Vec<Address>,
     /// How long the token is valid.
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = seconds(1..=YEAR))]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_valid)]
     valid: u64,
+}
+
+/// `--valid 30M` is refused here too, because a client's certificate may last 30 months.
+fn parse_valid(text: &str) -> Result<u64, Refusal> {
+    with_unit(text)?;
+    seconds(1..=YEAR)(text)
 }
 
 pub(super) fn texts(addresses: &[Address]) -> Vec<String> {

@@ -8,6 +8,7 @@ use blkrepl_api::time::parse_time;
 use blkrepl_cluster::service::{
     HealthCheck, Probe, ServiceAddress, ServiceSpec, SnapshotHooks, Step, VolumeUse,
 };
+use blkrepl_cluster::state::TIMEOUT_MAX;
 use blkrepl_host::config::text::{decode, from_toml};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -105,7 +106,7 @@ impl TryFrom<Value> for Millis {
 
     fn try_from(value: Value) -> anyhow::Result<Self> {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        parse_time(&text)?;
+        parse_time(&text, TIMEOUT_MAX)?;
         let no_time = |_| anyhow!("{value} is no time, such as \"500ms\", \"5s\" or \"2m\"");
         parse_millis(&text).map(Self).map_err(no_time)
     }
@@ -113,7 +114,7 @@ impl TryFrom<Value> for Millis {
 
 /// Parses a duration such as `90s`, from a service file or a command line flag, into milliseconds.
 pub(super) fn parse_millis(text: &str) -> anyhow::Result<u64> {
-    parse_time(text)?
+    parse_time(text, TIMEOUT_MAX)?
         .and_then(|time| time.as_millis().try_into().ok())
         .context("give a time such as 90s or 10m")
 }

@@ -59,7 +59,7 @@ impl StatusArgs {
 }
 
 fn parse_interval(text: &str) -> anyhow::Result<Duration> {
-    let time = parse_time(text)?
-        .filter(|time| (Duration::from_millis(200)..=Duration::from_secs(3600)).contains(time));
+    let allowed = Duration::from_millis(200)..=Duration::from_secs(3600);
+    let time = parse_time(text, *allowed.end())?.filter(|time| allowed.contains(time));
     time.context("give a time from 0.2 to 3600 seconds, such as 5 or 500ms")
 }
