@@ -4,8 +4,8 @@
 
 slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors ublk queues kills)
 
-# What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
-no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
+# What these tests make or run is no test: pictures, what is kept of releases, and a part of another test.
+no_tests='binary(system) & test(/^(watching::pictures|stored::|compatible::record::|runner::skips)/)'
 
 # One guest of each kind.
 ublk_of_gate='test(=nbd::what_is_sent_again_undoes_nothing::ublk)'
@@ -14,11 +14,15 @@ guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_vo
 guests_of_tutorial='test(/^first::the_page/)'
 guests_of_queues='test(/^(nbd::a_queue_goes|boot::fifty::)/)'
 
+# The gate upgrades from the last release in every way, and from the others in some.
+upgrades_of_long_run='test(/^upgrade::(second_release::|third_release::nodes_are|a_plan_and_a_grant)/)'
+
 # The tests that each slice takes from the gate, as filters of cargo-nextest.
 declare -A taken=(
     [tutorial]="binary(guest) & ($guests_of_tutorial) | test(=readme::the_package_is_built)"
     [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial | test(/^hypervisors::|ublk$|_200_kills/))
-        | binary(system) & test(/^(backup::s3|pacemaker::device|filesystem::.*_xfs_)/)"
+        | binary(system) & test(/^(backup::s3|pacemaker::device|filesystem::.*_xfs_)/)
+        | binary(system) & ($upgrades_of_long_run)"
     [mutants]='test(/^checks::(every_mutation|the_benches)/)
         | test(/model_of_the_data_path_(fails_without|with_three_nodes_in_wide)/)'
     [models]='test(/in_wide_bounds|control_plane_with_a_crash/) - test(three_nodes_in_wide)'

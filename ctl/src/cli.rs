@@ -151,7 +151,10 @@ pub fn tree() -> clap::Command {
 }
 
 /// Parses a command line, whose first word is the program.
-fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+///
+/// # Errors
+/// The usage is wrong, or the line asks for the help or the version.
+pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     commands::backup::of_volume_with_command_name(tree, words)
         .map_or_else(|| tree().try_get_matches_from(words), Ok)
 }

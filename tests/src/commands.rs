@@ -75,6 +75,18 @@ pub fn in_row_of_help(row: &str) -> impl Iterator<Item = &str> {
     names.split(", ").filter(|name| !["", "help"].contains(name))
 }
 
+/// The arguments that a shell makes of a line.
+#[must_use]
+pub fn words(line: &str) -> Vec<&str> {
+    let command = line.split(" > ").next().unwrap_or_default();
+    let pieces = command.split('\'').zip([false, true].into_iter().cycle());
+    pieces
+        .flat_map(
+            |(piece, is_quoted)| if is_quoted { vec![piece] } else { piece.split_whitespace().collect() },
+        )
+        .collect()
+}
+
 /// The commands of all three lists.
 pub fn all() -> impl Iterator<Item = &'static str> {
     TYPED.iter().chain(LOOKING).copied().chain(EXCUSED.iter().map(|(command, _)| *command))

@@ -37,6 +37,20 @@ impl Release {
     pub const THIRD: Self = Self { commit: "b9e88f4", level: 11, setup: Setup::Joined };
     /// The one with backup plans, grants, roles and the Kubernetes driver.
     pub const FOURTH: Self = Self { commit: "9b807b07", level: 12, setup: Setup::Joined };
+    /// All of them, the oldest first.
+    pub const ALL: [Self; 4] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH];
+
+    /// The usual cluster of the tests, set up as the users of this release did it.
+    #[must_use]
+    pub fn options(self) -> ClusterOptions {
+        ClusterOptions { setup: self.setup, ..ClusterOptions::sized(SIZE) }
+    }
+
+    /// The file of its corpus that has this extension.
+    #[must_use]
+    pub fn corpus(self, extension: &str) -> PathBuf {
+        workspace().join(format!("tests/corpus/{}.{extension}", self.commit))
+    }
 
     /// Its file.
     ///
@@ -69,6 +83,9 @@ macro_rules! test_each_release {
         mod third_release {
             $(#[test] fn $test() { super::$test($crate::released::Release::THIRD) })+
         }
+        mod fourth_release {
+            $(#[test] fn $test() { super::$test($crate::released::Release::FOURTH) })+
+        }
     };
 }
 
@@ -78,7 +95,7 @@ macro_rules! test_each_release {
 /// # Panics
 /// If anything fails, after saving evidence whose place the text names.
 pub fn with_released(release: Release, name: &str, body: impl FnOnce(&mut Cluster, &Path) -> Result<()>) {
-    let options = ClusterOptions { setup: release.setup, ..ClusterOptions::sized(SIZE) };
+    let options = release.options();
     with_released_program(release, name, |program| {
         let start = |cluster: &mut Cluster| {
             NODES.iter().for_each(|node| cluster.install(node, Some(program)));

@@ -5,6 +5,8 @@
 //!
 //! From the third release on, the archive also has a [`POOL`], [`BACKUPS`] and [`STREAMS`], and a second archive has
 //! the standby of a mirror. A mirror needs TLS, so these two archives have keys, which no other cluster has ever had.
+//!
+//! From the fourth release on, a third archive has the directory of a node as the Helm chart leaves it: [`CHART_DIR`].
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -35,6 +37,11 @@ pub const BACKUPS: &str = "backups";
 pub const STREAMS: [&str; 2] = ["monday.stream", "tuesday.stream"];
 /// The states that the volume `pooled` has had. The snapshots of the first two have their names.
 pub const DAYS: [&str; 3] = ["monday", "tuesday", "wednesday"];
+
+/// Where the pods of the Helm chart have the directory of their node.
+pub const CHART_DIR: &str = "/var/lib/blkrepl";
+/// The address in the `node.toml` of that directory.
+pub const CHART_ADDRESS: &str = "127.43.0.1";
 
 /// The cluster that an archive is made of, and unpacked into.
 #[must_use]
@@ -67,9 +74,12 @@ pub fn check_export(cluster: &Cluster, export: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn archive(cluster: &Cluster, release: Release) -> Result<PathBuf> {
-    let site = if cluster.nodes()?.len() == 1 { "-standby" } else { "" };
-    Ok(workspace().join(format!("tests/stored/{}{site}.tar.gz", release.commit)))
+fn archive(release: Release, part: &str) -> PathBuf {
+    workspace().join(format!("tests/stored/{}{part}.tar.gz", release.commit))
+}
+
+fn archive_of(cluster: &Cluster, release: Release) -> Result<PathBuf> {
+    Ok(archive(release, if cluster.nodes()?.len() == 1 { "-standby" } else { "" }))
 }
 
 fn files(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -91,10 +101,36 @@ pub fn pack(cluster: &Cluster, release: Release) -> Result<()> {
             fs::remove_file(file)?;
         }
     }
-    let file = File::create(archive(cluster, release)?)?;
-    let mut tar = tar::Builder::new(GzEncoder::new(file, Compression::best()));
+    write_archive(cluster.dir(), &archive_of(cluster, release)?)
+}
+
+/// Keeps the directory of a node that does not run, with its `node.toml`, as if it were [`CHART_DIR`].
+///
+/// # Errors
+/// Where a file cannot be read or written.
+pub fn pack_chart(dir: &Path, release: Release) -> Result<()> {
+    files(dir).filter(|file| is_one_of(file, &["sock"])).try_for_each(fs::remove_file)?;
+    let config = dir.join("node.toml");
+    fs::write(&config, fs::read_to_string(&config)?.replace(&*dir.to_string_lossy(), CHART_DIR))?;
+    write_archive(dir, &archive(release, "-chart"))
+}
+
+/// Puts that directory at `dir`, for a machine with another address.
+///
+/// # Errors
+/// Where a file cannot be read or written.
+pub fn unpack_chart(dir: &Path, address: &str, release: Release) -> Result<()> {
+    read_archive(&archive(release, "-chart"), dir)?;
+    let config = dir.join("node.toml");
+    let text = fs::read_to_string(&config)?.replace(CHART_DIR, &dir.to_string_lossy());
+    fs::write(config, text.replace(CHART_ADDRESS, address))?;
+    bind_all(dir)
+}
+
+fn write_archive(dir: &Path, archive: &Path) -> Result<()> {
+    let mut tar = tar::Builder::new(GzEncoder::new(File::create(archive)?, Compression::best()));
     tar.mode(tar::HeaderMode::Deterministic);
-    tar.append_dir_all("", cluster.dir())?;
+    tar.append_dir_all("", dir)?;
     tar.into_inner()?.finish()?;
     Ok(())
 }
@@ -104,16 +140,21 @@ pub fn pack(cluster: &Cluster, release: Release) -> Result<()> {
 /// # Errors
 /// Where a file cannot be read or written.
 pub fn unpack(cluster: &Cluster, release: Release) -> Result<()> {
-    let packed = File::open(archive(cluster, release)?)
-        .with_context(|| format!("the archive of {}", release.commit))?;
+    read_archive(&archive_of(cluster, release)?, cluster.dir())?;
+    files(cluster.dir()).try_for_each(|dir| bind_all(&dir))
+}
+
+fn read_archive(archive: &Path, dir: &Path) -> Result<()> {
+    let packed = File::open(archive).with_context(|| archive.display().to_string())?;
     let mut tar = tar::Archive::new(GzDecoder::new(packed));
     // Keys must not be readable for other users.
     tar.set_mask(0o077);
-    tar.unpack(cluster.dir())?;
-    for dir in files(cluster.dir()) {
-        for meta in files(&dir).filter(|path| is_one_of(path, &["meta"])) {
-            bind(&meta, &data_file(&dir, &meta.file_stem().unwrap_or_default().to_string_lossy()))?;
-        }
+    Ok(tar.unpack(dir)?)
+}
+
+fn bind_all(node_dir: &Path) -> Result<()> {
+    for meta in files(node_dir).filter(|path| is_one_of(path, &["meta"])) {
+        bind(&meta, &data_file(node_dir, &meta.file_stem().unwrap_or_default().to_string_lossy()))?;
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use blkrepl_ctl::cli::tree;
 use blkrepl_ctl::help::{examples_of, listed_commands};
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, STOP_LIMIT};
+use blkrepl_tests::commands::words;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proc::{self, Proc};
 use blkrepl_tests::verify::connect_any;
@@ -162,17 +163,6 @@ fn entries() -> Vec<&'static str> {
 fn entry_of(line: &str) -> Option<&'static str> {
     let begins = |entry: &&str| format!("{line} ").starts_with(&format!("{entry} "));
     entries().into_iter().filter(begins).max_by_key(|entry| entry.len())
-}
-
-/// The arguments that a shell makes of a line.
-fn words(line: &str) -> Vec<&str> {
-    let command = line.split(" > ").next().unwrap_or_default();
-    let pieces = command.split('\'').zip([false, true].into_iter().cycle());
-    pieces
-        .flat_map(
-            |(piece, is_quoted)| if is_quoted { vec![piece] } else { piece.split_whitespace().collect() },
-        )
-        .collect()
 }
 
 /// The shell that runs an example on a machine, with the test's addresses and paths, smaller sizes and shorter times.

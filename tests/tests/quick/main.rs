@@ -4,6 +4,7 @@
 mod activation;
 mod bad_input;
 mod command_reference;
+mod compatible;
 mod config_reference;
 mod example_config;
 mod examples;

@@ -3,12 +3,17 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_cluster::Level;
+use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::SYNC_LIMIT;
+use blkrepl_tests::fleet::with_fleet;
 use blkrepl_tests::released::Release;
 use blkrepl_tests::status::{Status, numbers_named};
 use blkrepl_tests::stored::{self, ANSWERS, DAYS, GROWN, SIZE, STREAMS};
+use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, files, scenario};
+use rustix::process::Signal;
 use serde_json::Value;
 
 /// The cluster and its volumes are the same ones, with the same settings.
@@ -86,6 +91,26 @@ const OF_THIRD: [Kept; 4] = [
     ("health", &["/accepted"]),
 ];
 
+const OF_FOURTH: [Kept; 6] = [
+    ("snapshot list pooled", &["/volumes/0/limit_bytes", "/volumes/0/points/0/is_pinned"]),
+    ("pool list", &["/0/limits"]),
+    ("backup plan", &["/0"]),
+    ("volume show granted", &["/grants", "/checksums"]),
+    ("client list", &["/0"]),
+    ("node list", &["/0/zone"]),
+];
+
+/// The grant still shuts other hosts out. Ends it, so that the content can be checked.
+fn check_grant(cluster: &Cluster) -> Result<()> {
+    let own = cluster.targets_of("granted")?.remove(0);
+    wait_for("the grant to refuse", SYNC_LIMIT, || {
+        let why = Link::connect(&own, SYNC_LIMIT).err().context("it is admitted")?.to_string();
+        ensure!(why.contains("granted to web"), "{why}");
+        Ok(())
+    })?;
+    cluster.must("volume grant granted --off").map(drop)
+}
+
 fn check_answers(cluster: &Cluster, answers: &Value, kept: &[Kept]) -> Result<()> {
     for &(line, places) in kept {
         let now = cluster.must(line)?;
@@ -127,9 +152,9 @@ fn check_streams(cluster: &Cluster) -> Result<()> {
 }
 
 /// The standby has its recovery point, still knows the source, and gets no new copy of everything.
-fn check_mirror(cluster: &Cluster) -> Result<()> {
+fn check_mirror(cluster: &Cluster, release: Release) -> Result<()> {
     let mut standby = Cluster::prepare(stored::standby_options())?;
-    stored::unpack(&standby, Release::THIRD)?;
+    stored::unpack(&standby, release)?;
     standby.start_all()?;
     standby.must("snapshot create pooled@before")?;
     stored::check_export(&standby, "pooled@before", DAYS[2])?;
@@ -164,18 +189,64 @@ fn what_was_stored_opens_whole(release: Release) {
             })?;
             check_state(&before, &now)?;
             check_metadata_was_read(cluster)?;
+            if release.level >= Release::FOURTH.level {
+                check_answers(cluster, &answers, &OF_FOURTH)?;
+                check_grant(cluster)?;
+            }
             check_content(cluster, &now)?;
             if release != Release::FIRST {
                 ensure!(now.volume("grown")?.size == GROWN);
                 check_answers(cluster, &answers, &OF_SECOND)?;
             }
-            if release == Release::THIRD {
+            if release.level >= Release::THIRD.level {
                 check_answers(cluster, &answers, &OF_THIRD)?;
-                [check_checksums, check_streams, check_mirror].iter().try_for_each(|check| check(cluster))?;
+                check_checksums(cluster)?;
+                check_streams(cluster)?;
+                check_mirror(cluster, release)?;
             }
             Ok(())
         },
     );
+}
+
+/// The machine has another address. The level stays until the chart's value `featureLevel` raises it.
+#[test]
+fn the_directory_of_a_chart_opens_whole_at_its_level_and_at_the_newest() {
+    with_fleet("stored_chart", |fleet| {
+        let (release, home) = (Release::FOURTH, fleet.home("n1"));
+        stored::unpack_chart(&home, &fleet.address("n1"), release)?;
+        let config = home.join("node.toml");
+        let text = fs::read_to_string(&config)?;
+        for level in [release.level, u32::from(Level::NEWEST).into()] {
+            let line = |level| format!("feature_level_max = {level}");
+            fs::write(&config, text.replace(&line(release.level), &line(level)))?;
+            fleet.serve("n1")?;
+            let volume = wait_for("the claim", SYNC_LIMIT, || {
+                let status = fleet.status("n1")?;
+                let volume = status.volume("claim")?.more.clone();
+                ensure!(status.more["feature_level"] == level && volume["serving"] == true, "{status:?}");
+                Ok(volume)
+            })?;
+            ensure!(
+                volume["grants"]["writers"][0] == "n1.host" && !volume.contains_key("blank"),
+                "{volume:?}"
+            );
+            // The agent's certificate is in the directory, too.
+            for (export, name) in [("claim", "claim"), ("claim@before", "before")] {
+                let uri = format!(
+                    "nbds://{}/{export}?tls-certificates={}/host",
+                    fleet.address("n1"),
+                    home.display()
+                );
+                let mut link = connect_any(&[uri], SYNC_LIMIT)?;
+                for (at, block) in stored::content(name, SIZE) {
+                    ensure!(link.read(at, 4096)? == block, "{export} has lost the block at {at}");
+                }
+            }
+            fleet.end("n1", Signal::TERM)?;
+        }
+        Ok(())
+    });
 }
 
 blkrepl_tests::test_each_release!(what_was_stored_opens_whole);

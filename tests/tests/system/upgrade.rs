@@ -3,10 +3,11 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_cluster::Level;
+use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::Fleet;
 use blkrepl_tests::proc::{missing, run, run_ok};
@@ -210,10 +211,19 @@ fn a_node_that_was_away_when_the_level_rose_is_refused_with_the_released_program
     });
 }
 
-/// Each site is the source once while the two run different releases.
 #[test]
-fn snapshots_checksums_and_a_mirror_go_on_while_both_sites_are_upgraded() {
-    with_released(Release::THIRD, "upgrade_features", |cluster, program| {
+fn snapshots_checksums_and_a_mirror_of_the_third_release_go_on() {
+    upgrade_both_sites(Release::THIRD);
+}
+
+#[test]
+fn snapshots_checksums_and_a_mirror_of_the_fourth_release_go_on() {
+    upgrade_both_sites(Release::FOURTH);
+}
+
+/// Each site is the source once while the two run different releases.
+fn upgrade_both_sites(release: Release) {
+    with_released(release, "upgrade_features", |cluster, program| {
         cluster.must("volume set vol0 --checksums on --sharing shared --snapshot-space 96MiB")?;
         let mut standby = mirror_to_released(cluster, program)?;
         let targets = [cluster.targets()?, standby.targets()?].concat();
@@ -257,9 +267,60 @@ fn snapshots_checksums_and_a_mirror_go_on_while_both_sites_are_upgraded() {
     });
 }
 
-/// The backups of `tests/stored` restore, and their chain goes on. `quick::stored` has no qemu-img for that.
+/// The plan's jobs and the primary change between the two releases.
 #[test]
-fn the_stored_backups_restore_and_get_another_increment() {
+fn a_plan_and_a_grant_of_the_fourth_release_go_on() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd"]) {
+        return skipped("upgrade_plan", &reason);
+    }
+    with_released(Release::FOURTH, "upgrade_plan", |cluster, _| {
+        let top = cluster.dir().display().to_string();
+        cluster.must("volume create db --size 1MiB --replicas n1,n2")?;
+        cluster.must(&format!("client add web --role host --dir {top}/web"))?;
+        cluster.must("volume grant db --to web")?;
+        cluster.must(&format!("backup plan db --to {top}/backups --every 2s"))?;
+        let with_certificate =
+            |uri: &String| uri.replace("nbd:", "nbds:").replace("vol0", "db?tls-certificates=");
+        let of_web =
+            Vec::from_iter(cluster.tcp_targets()?.iter().map(|uri| with_certificate(uri) + &top + "/web"));
+        for (byte, node) in (1..).zip(["n3", "n1", "n2"]) {
+            replace(cluster, node, None)?;
+            cluster.wait_volumes_in_sync("n1", &["db"], SYNC_LIMIT)?;
+            cluster.must("move db --to n1")?;
+            let why = Link::connect(&cluster.targets_of("db")?[0], FAILOVER_LIMIT)
+                .err()
+                .context("it is admitted")?;
+            ensure!(why.to_string().contains("granted to web"), "{why}");
+            connect_any(&of_web, FAILOVER_LIMIT)?.write(0, &[byte; 4096])?;
+            let written = UNIX_EPOCH.elapsed()?.as_secs();
+            wait_for("a backup by the plan", SYNC_LIMIT, || {
+                let backup = &cluster.must("volume show db")?["backup"];
+                ensure!(backup["last"]["time"].as_u64() > Some(written), "{backup}");
+                Ok(())
+            })?;
+        }
+        wait_level(cluster, "n1")?;
+        cluster.must("backup plan db --off")?;
+        cluster.must(&format!("backup check {top}/backups"))?;
+        cluster.must(&format!("restore --from {top}/backups --as back --replicas n1"))?;
+        let restored = connect_any(&cluster.targets_of("back")?, FAILOVER_LIMIT)?.read(0, 4096)?;
+        ensure!(restored == [3; 4096], "the last backup lacks the last write");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_stored_backups_of_the_third_release_restore() {
+    restore_and_go_on(Release::THIRD);
+}
+
+#[test]
+fn the_stored_backups_of_the_fourth_release_restore() {
+    restore_and_go_on(Release::FOURTH);
+}
+
+/// The backups of `tests/stored` restore, and their chain goes on. `quick::stored` has no qemu-img for that.
+fn restore_and_go_on(release: Release) {
     if let Some(reason) = missing(&["qemu-img", "qemu-nbd"]) {
         return skipped("stored_backups", &reason);
     }
@@ -267,7 +328,7 @@ fn the_stored_backups_restore_and_get_another_increment() {
         "stored_backups",
         || Cluster::prepare(stored::options()),
         |cluster| {
-            stored::unpack(cluster, Release::THIRD)?;
+            stored::unpack(cluster, release)?;
             cluster.start_all()?;
             let dir = cluster.dir().join(BACKUPS).display().to_string();
             let made = cluster.must(&format!("backup pooled --to {dir}"))?;
