@@ -176,7 +176,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         }
         let recovery = RecoveryPoint { point, time: pass.time, is_given_up: false };
         let common = CommonPoint { own: point, far: pass.point };
-        self.commit(Step::Arrive { position, recovery, common, partial }).await?;
+        self.commit(Step::Arrive { position: Box::new(position), recovery, common, partial }).await?;
         // A volume that could not return to a recovery point keeps the snapshots that it has.
         if record.recovery.is_some() {
             self.site.release(record.leaving().collect()).await;

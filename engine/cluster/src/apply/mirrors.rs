@@ -226,7 +226,7 @@ mod tests {
         };
         let recovery = RecoveryPoint { point, time: 1, is_given_up: false };
         let common = CommonPoint { own: point, far: point };
-        c.must(step(c, Step::Arrive { position, recovery, common, partial: vec![] }));
+        c.must(step(c, Step::Arrive { position: Box::new(position), recovery, common, partial: vec![] }));
     }
 
     /// A standby that is about to replace its volume by `new`.

@@ -125,7 +125,7 @@ pub enum Step {
     /// A pass has ended exact, and all volumes have the new recovery point [P25]. The volumes that it has not carried
     /// leave the mirror [P36]; those in `partial` have no whole state.
     Arrive {
-        position: Position,
+        position: Box<Position>,
         recovery: RecoveryPoint,
         common: CommonPoint,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -351,7 +351,7 @@ impl Mirror {
                 if !self.roster.next.is_empty() {
                     self.take_volumes(self.carried());
                 }
-                (self.position, self.recovery, self.common) = (Some(position), Some(recovery), Some(common));
+                (self.position, self.recovery, self.common) = (Some(*position), Some(recovery), Some(common));
             }
             (Step::LoseRecovery, STANDBY) => self.recovery = None,
             (Step::Hand { recovery, common }, Role::Leaving { is_closed: true }) => {
