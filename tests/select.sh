@@ -10,7 +10,7 @@ no_tests='binary(system) & test(/^(watching::pictures|stored::|compatible::recor
 # One guest of each kind.
 ublk_of_gate='test(=nbd::what_is_sent_again_undoes_nothing::ublk)'
 guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_volume_of_fstab)/)
-    | test(/^(first_day::|tls::a_device_with|package::after_use|package::third_release|first::(blocks|the_database))/)'
+    | test(/^(first_day::|tls::a_device_with|package::after_use|package::fourth_release|first::(blocks|the_database))/)'
 guests_of_tutorial='test(/^first::the_page/)'
 guests_of_queues='test(/^(nbd::a_queue_goes|boot::fifty::)/)'
 
