@@ -39,8 +39,8 @@ impl<'a> Kubelet<'a> {
         }
     }
 
-    /// The agent's path for a path of the kubelet. They differ if `kubeletDirectory` is a symbolic link to the kubelet's
-    /// directory, as on MicroK8s. Does not touch `path` itself, which may be a mount that hangs.
+    /// The agent's path for a path of the kubelet. They differ if `kubeletDirectory` is a symbolic link to the
+    /// kubelet's directory, as on MicroK8s. Does not touch `path` itself, which may be a mount that hangs.
     pub(super) fn own_path(&self, path: &Path) -> PathBuf {
         let top = path.ancestors().skip(1).find(|top| self.is_same(top, self.dir));
         top.and_then(|top| path.strip_prefix(top).ok())
@@ -55,9 +55,9 @@ impl<'a> Kubelet<'a> {
         let is_part = |part: &&Path| part.ends_with("pods") || part.ends_with("plugins");
         let dir = path.ancestors().find(is_part).and_then(Path::parent).unwrap_or(self.dir);
         let text = format!(
-            "the kubelet would not see a mount at {}, so the pod would write to the machine's own disk. Set the chart's \
-             value kubeletDirectory to {}. Its folders pods and plugins must be no symbolic links, and their mounts \
-             must be shared: mount --make-rshared {1}",
+            "the kubelet would not see a mount at {}, so the pod would write to the machine's own disk. Set the \
+             chart's value kubeletDirectory to {}. Its folders pods and plugins must be no symbolic links, and their \
+             mounts must be shared: mount --make-rshared {1}",
             path.display(),
             dir.display()
         );

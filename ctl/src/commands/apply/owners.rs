@@ -58,7 +58,8 @@ pub(super) fn spare(draft: &mut Draft<'_>) {
         draft.target.clients.insert(name.clone(), client.clone());
         if draft.options.deletes {
             draft.plan.report.notes.push(format!(
-                "client {name} stays and keeps its access, because {reason}; `blkrepl client remove {name}` shuts it out"
+                "client {name} stays and keeps its access, because {reason}; `blkrepl client remove {name}` \
+                 shuts it out"
             ));
         }
     }

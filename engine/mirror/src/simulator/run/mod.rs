@@ -341,7 +341,7 @@ impl Run {
         }
     }
 
-    /// Makes an image of a site, or boots the site from the image. An image from before the sites have met is of no use.
+    /// Makes an image of a site, or boots the site from the image, unless that is from before the sites met.
     fn set_back(&mut self, site: usize) {
         let world = &mut *self.world.borrow_mut();
         let cluster = &mut world.sites[site];
