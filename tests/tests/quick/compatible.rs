@@ -41,8 +41,8 @@ fn refused(mut tree: clap::Command, lines: &BTreeSet<String>) -> Vec<&str> {
 }
 
 fn lines_of(releases: &[Release]) -> BTreeSet<String> {
-    let texts =
-        Vec::from_iter(releases.iter().map(|release| fs::read_to_string(release.corpus("lines")).unwrap()));
+    let read = |release: &Release| fs::read_to_string(release.corpus("lines")).expect("a recorded release");
+    let texts = Vec::from_iter(releases.iter().map(read));
     texts.iter().flat_map(|text| text.lines()).map(String::from).collect()
 }
 
