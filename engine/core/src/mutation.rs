@@ -399,7 +399,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 37 + 40 + 15 + 34);
+        assert_eq!(Mutation::ALL.len(), 37 + 43 + 17 + 36);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

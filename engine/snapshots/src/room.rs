@@ -45,7 +45,7 @@ fn victim(catalog: &Catalog, spared: &[PointId]) -> Option<Victim> {
     catalog.records.iter().enumerate().filter(may_go).map(victim).min()
 }
 
-/// What a larger store is needed for now.
+/// What a larger store is needed for at this moment.
 pub(crate) fn need(state: &State, spared: &[PointId]) -> RoomNeed {
     let is_receiving = state.has_store_2 && state.catalog.before_receive().is_some();
     if victim(&state.catalog, spared).is_some_and(|next| next.is_pinned) {

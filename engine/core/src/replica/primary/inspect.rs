@@ -76,7 +76,7 @@ impl Inspections {
             && !mutated(Mutation::DamageSpreads)
     }
 
-    /// The block before which the comparison of the members stops for now.
+    /// The block before which the comparison of the members stops, until the hold ends.
     pub(super) fn compared_end(&self, local: &Local) -> u64 {
         let is_held = self.hold == StoreHold::ComparisonsAndResyncs && self.holds_resyncs(local);
         if is_held { STORE_START } else { local.geometry.end() }
