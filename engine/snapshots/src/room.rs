@@ -21,8 +21,10 @@ use crate::tasks::Shared;
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(20);
 /// For how long the other writes ask again when the growth is postponed.
 pub(crate) const POSTPONED_TIMEOUT: Duration = Duration::from_secs(120);
-/// For how long a refusal holds when a snapshot would be evicted, and while there is still room.
-const REFUSAL_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// The pause between two wishes of a write that outlasts a postponement.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two wishes while there is still room.
+const EARLY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The snapshot that is evicted next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +86,7 @@ pub(crate) fn wish_early(state: &mut State, spared: &[PointId]) {
     if state.table.used > state.comfort() {
         // A transfer may yet fit within the limit.
         let need = if need(state, spared) == RoomNeed::Pin { RoomNeed::Pin } else { RoomNeed::Writes };
-        wish(state, need, REFUSAL_TIME.1);
+        wish(state, need, EARLY_INTERVAL);
     }
 }
 
@@ -107,11 +109,14 @@ fn is_postponed(state: &State) -> bool {
 }
 
 impl Shared {
-    /// Waits for a larger store, unless that has just been refused. True if it has come.
+    /// Waits for a larger store, unless its growth has just been postponed. True if it has come.
+    ///
+    /// No earlier refusal counts, because an operator may have raised the limit or freed space since.
     pub(crate) async fn grow(&self, need: RoomNeed) -> bool {
+        self.with(|state| state.growth.take_if(|last| last.refused.is_some() && !last.is_postponed));
         let size = self.with(|state| state.layout.store.size);
         let has_grown = |state: &State| state.layout.store.size != size;
-        while self.with(|state| !has_grown(state) && wish(state, need, REFUSAL_TIME.0)) {
+        while self.with(|state| !has_grown(state) && wish(state, need, RETRY_INTERVAL)) {
             let is_answered = |state: &mut State| {
                 (has_grown(state) || state.growth.is_none_or(|last| last.refused.is_some())).then_some(())
             };
@@ -158,7 +163,7 @@ impl Shared {
             } else if may_grow_later && !spared.is_empty() {
                 return false;
             } else if may_grow_later && self.now() < patience_ends {
-                self.until_or(self.now().after(REFUSAL_TIME.0), |_| None::<()>).await;
+                self.until_or(self.now().after(RETRY_INTERVAL), |_| None::<()>).await;
                 refused = None;
             } else if let Some(next) = next.filter(|next| !next.is_pinned || spared.is_empty()) {
                 self.evict(next, old.len() as u32, spared).await;

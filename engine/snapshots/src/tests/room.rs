@@ -100,6 +100,20 @@ fn writes_wait_for_a_larger_store_only_until_a_refusal_or_for_20_s() {
 }
 
 #[test]
+fn a_refusal_that_came_while_there_was_room_evicts_nothing() {
+    let mut rig = with_two_snapshots();
+    rig.copier.offer_store_2(|| true);
+    rig.write(0..13 * CHUNK, 3);
+    assert_eq!(rig.wishes, [WISH], "the rig has refused this wish");
+    rig.answers_wishes = true;
+    rig.begin_write(0..64 * CHUNK, 4);
+    rig.run();
+    assert_eq!((evicted(&rig), &rig.wishes[..]), (vec![], &[WISH; 2][..]));
+    let_grow(&mut rig);
+    assert_eq!((rig.live()[0], evicted(&rig)), (4, vec![]));
+}
+
+#[test]
 fn a_pinned_snapshot_goes_only_when_room_is_refused_for_it() {
     let mut rig = waiting_for_room();
     rig.command(Command::Pin { id: PointId(1), is_pinned: true }).unwrap();

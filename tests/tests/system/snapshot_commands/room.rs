@@ -37,8 +37,6 @@ fn snapshots_outlive_zeroes_and_trims_and_their_space_grows_before_one_is_evicte
         ensure!(space()? == 8, "the space has grown beyond its limit");
 
         says(cluster, "n2", "volume set vol0 --snapshot-limit 20MiB", &["grows up to 20 MiB"])?;
-        // The copier keeps to the refusal of the trim's wish for a second.
-        std::thread::sleep(std::time::Duration::from_secs(1));
         write(&live, &mut image, 0, 12 * MIB, 3)?;
         has("a", &a)?;
         ensure!(space()? == 20, "the space has {} MiB", space()?);
