@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C17], and some more that a careless change could
+//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C18], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -242,6 +242,8 @@ mutations! {
     C16 = "c16",
     /// C17: the recent map forgets blocks before their content and their sums are stable (`tick_recent`).
     C17 = "c17",
+    /// C18: the only member keeps its intent bits through a long pause (`keeps_intents_until`).
+    C18 = "c18",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).
@@ -399,7 +401,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 37 + 43 + 17 + 36);
+        assert_eq!(Mutation::ALL.len(), 37 + 43 + 18 + 36);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

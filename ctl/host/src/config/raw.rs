@@ -132,7 +132,8 @@ pub(super) struct RawTiming {
     /// Values: ms. Default: 800.
     pub(super) election_max_ms: Option<Spanned<u64>>,
     /// For how long after a volume's last write its write-intent marks stay. A write to a marked region does not wait
-    /// for a metadata write. After a crash, the marked regions are compared.
+    /// for a metadata write. After a crash, the marked regions are compared. A volume with checksums and only one
+    /// replica in sync keeps its marks for at most 10 s.
     /// Values: 10 to 600000. Default: 60000.
     pub(super) intent_keep_ms: Option<Spanned<u64>>,
 }

@@ -322,6 +322,8 @@ table! {
         "scenarios_doubt::c16_after_a_crash_of_the_process_only_recent_writes_are_in_doubt"];
     C17: Test("a schedule on one block"), [
         "scenarios_doubt::c17_a_block_stays_marked_until_its_content_and_its_sum_are_stable"];
+    C18: Test("the oracle excuses every block in a marked region after a power loss"), [
+        "scenarios_doubt::c18_an_only_copy_that_has_paused_has_nothing_in_doubt_after_a_power_loss"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [

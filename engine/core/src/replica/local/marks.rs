@@ -15,6 +15,9 @@ const INTENT_IDLE: Duration = Duration::from_millis(1000);
 /// it. With a shorter period, random writes to a large volume would often wait for a metadata write. With a longer
 /// period, more would be compared after a crash.
 const INTENT_IDLE_BUSY: Duration = Duration::from_secs(60);
+/// The longest pause through which the only member keeps its intent bits, if it has checksums. After a power loss, no
+/// other replica could say whether a block of a marked region has rotted [C18].
+const INTENT_KEEP_ALONE: Duration = Duration::from_secs(10);
 /// A secondary that is told to drain its intent map keeps trying for so long, while it waits for its sums [C1].
 pub(crate) const DRAIN_TIME: Duration = Duration::from_secs(1);
 
@@ -74,7 +77,11 @@ impl Local {
 
     /// When the intent map is cleared if no client writes again, if that lies in the future.
     pub(crate) fn keeps_intents_until(&self) -> Option<Nanos> {
-        Some(self.last_write?.after(self.intent_keep)).filter(|until| self.now < *until)
+        let mut keep = self.intent_keep;
+        if self.settings().checksums && self.is_only_member() && !mutated(Mutation::C18) {
+            keep = keep.min(INTENT_KEEP_ALONE);
+        }
+        Some(self.last_write?.after(keep)).filter(|until| self.now < *until)
     }
 
     /// The time before which a region's last write must lie for the region to be flushed without a client's request.

@@ -1,4 +1,4 @@
-//! Tests of the recent map: which blocks are in doubt after a crash of the process, while the machine stays up.
+//! Tests of which blocks are in doubt after a crash. If only the process has crashed, the recent map names them.
 
 use std::time::Duration;
 
@@ -155,4 +155,19 @@ fn c17_the_map_proves_nothing_after_a_reboot_a_process_without_it_or_a_restore()
         world.crash(node(1));
         assert_eq!(restart(&mut world), intended, "the new map has these blocks");
     }
+}
+
+#[test]
+fn c18_an_only_copy_that_has_paused_has_nothing_in_doubt_after_a_power_loss() {
+    let [mut alone, mut pair] = [1, 2].map(paused);
+    for world in [&mut alone, &mut pair] {
+        // In all, the pause lasts 12 s.
+        world.run(FORGOTTEN + 20);
+    }
+    assert!(pair.image(node(1)).intent.count() > 0, "another member can tell rot from a write");
+    plant(&mut alone, 1, 3, ROTTEN);
+    alone.power_off(node(1));
+    assert_eq!(restart(&mut alone), 0);
+    serve_alone(&mut alone);
+    assert_eq!([2, 3].map(|block| reads(&mut alone, block)), [true, false]);
 }
