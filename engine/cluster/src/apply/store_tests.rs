@@ -4,7 +4,7 @@ use blkrepl_core::types::{CHANGE_SLOT, Epoch, Member, NodeId, ProposalKind, Stor
 
 use crate::codec::{decode, encode};
 use crate::fixture::{Cluster, VOL, member};
-use crate::{ClusterOp, ClusterState, Level};
+use crate::{Applied, ClusterOp, ClusterState, Level, Refused};
 
 const STORE: Store = Store { id: 9, size: 8 << 20 };
 
@@ -40,7 +40,8 @@ fn r12_no_replica_gets_the_slot_of_the_change_map_or_inherits_that_map() {
     let mut c = Cluster::new(&[1, 2, 4, 5, 6, 7, 8, 9]);
     c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
     let (members, last) = (c.vol().in_sync.clone(), NodeId(9));
-    assert!(c.refused(set(&c, Some(STORE), &members)).contains("replica slot"));
+    let answer = c.apply(set(&c, Some(STORE), &members));
+    assert!(matches!(answer, Applied::Refused(Refused::Invalid(why)) if why.contains("replica slot")));
     c.must(ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: last });
     c.must(set(&c, Some(STORE), &members));
     let add = |c: &Cluster| ClusterOp::AddReplica { volume: VOL, expected_epoch: c.epoch(), node: last };
