@@ -1,10 +1,10 @@
 //! A node's directory: its lock, and the process that holds the lock.
 //!
 //! The running node locks the file `pid` in the directory with flock, and writes its process id into that file. Other
-//! processes trust this id only while the lock is held. `blkrepl dev` locks its directory in the same way, under
-//! another file name.
+//! processes trust this id only while the lock is held. The supervisor and `blkrepl dev` lock their directories in the
+//! same way, under other file names.
 //!
-//! An operator may take `pid` for a stale file and delete it. So the node also locks the directory itself.
+//! An operator may take such a file for stale and delete it. So its holder also locks the directory itself.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
@@ -63,12 +63,23 @@ impl DirLock {
     /// # Errors
     /// [`DirError::Locked`] if another process holds the lock.
     pub fn take(dir: &Path, name: &str, what: &'static str) -> Result<Self, DirError> {
+        let whole = File::open(dir).map_err(|source| DirError::Io { dir: dir.to_path_buf(), source })?;
+        Self::take_with(dir, name, what, Some(whole))
+    }
+
+    /// As [`Self::take`], in a directory with several holders. Deleting the file `name` lets a second process in.
+    ///
+    /// # Errors
+    /// [`DirError::Locked`] if another process holds the lock.
+    pub fn take_file(dir: &Path, name: &str, what: &'static str) -> Result<Self, DirError> {
+        Self::take_with(dir, name, what, None)
+    }
+
+    fn take_with(dir: &Path, name: &str, what: &'static str, whole: Option<File>) -> Result<Self, DirError> {
         let io = |source| DirError::Io { dir: dir.to_path_buf(), source };
         let path = dir.join(name);
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;
-        // Other directories have several holders, each with its own file.
-        let whole = if name == PID_FILE { Some(File::open(dir).map_err(io)?) } else { None };
         let (begun, mut limit) = (Instant::now(), LOCK_TIMEOUT);
         while let Err(error) = try_lock(&file, whole.as_ref()) {
             if error != rustix::io::Errno::WOULDBLOCK {
@@ -177,10 +188,12 @@ mod tests {
 
     #[test]
     fn deleting_the_file_lets_no_second_taker_in() {
-        let dir = tempfile::tempdir().unwrap();
-        let _lock = DirLock::take(dir.path(), PID_FILE, "daemon").unwrap();
-        std::fs::remove_file(dir.path().join(PID_FILE)).unwrap();
-        assert!(matches!(DirLock::take(dir.path(), PID_FILE, "join"), Err(DirError::Locked { .. })));
+        for name in [PID_FILE, "supervisor.pid"] {
+            let dir = tempfile::tempdir().unwrap();
+            let _lock = DirLock::take(dir.path(), name, "first").unwrap();
+            std::fs::remove_file(dir.path().join(name)).unwrap();
+            assert!(matches!(DirLock::take(dir.path(), name, "second"), Err(DirError::Locked { .. })));
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl KeeperLock {
         let name = lock_of(&self.volume);
         if !self.dir.join(&name).exists()
             && std::fs::create_dir_all(&self.dir).is_ok()
-            && let Ok(file) = DirLock::take(&self.dir, &name, "blkrepl map")
+            && let Ok(file) = DirLock::take_file(&self.dir, &name, "blkrepl map")
         {
             self.file = file;
         }
@@ -52,7 +52,7 @@ pub(super) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
             && keeper(dir, volume).is_some()
     };
     (0..30).take_while(is_ending).for_each(|_| std::thread::sleep(Duration::from_millis(100)));
-    let file = match DirLock::take(dir, &lock_of(volume), "blkrepl map") {
+    let file = match DirLock::take_file(dir, &lock_of(volume), "blkrepl map") {
         Err(node_dir::DirError::Locked { pid, .. }) => anyhow::bail!(
             "process {pid} already runs `blkrepl map {volume}`. To change its options, end that process first; its \
              device stays. `blkrepl unmap {volume}` removes the device"

@@ -51,19 +51,24 @@ pub(crate) fn issue(
     if is_new {
         mark.set_len(0).and_then(|()| mark.write_all(request.client.as_bytes())).with_context(unwritable)?;
     }
+    let old_cert = fs::read(dir.join(CLIENT_CERT)).ok();
     let files = admin.ask(request).inspect_err(|refusal| {
         let may_exist = matches!(refusal.kind, RefusalKind::Uncertain | RefusalKind::Unreachable);
         if !(may_exist || had_mark) && fs::remove_file(&path).is_ok() && !had_dir {
             let _not_empty = fs::remove_dir(dir);
         }
     })?;
-    let written = write(dir, &files).and_then(|()| durable::remove(&path));
+    let written = write(dir, &files, old_cert.as_deref()).and_then(|()| durable::remove(&path));
     written.with_context(|| format!("cannot write to {shown}; fix that, and repeat the command"))?;
     Ok(files.notes)
 }
 
-/// Writes a client's files, its key last.
-fn write(dir: &Path, files: &ClientFiles) -> io::Result<()> {
+/// Writes a client's files, its key last. `old_cert` is the certificate that `dir` had before the request: a command
+/// that waits for its answer may lose its lock, as on NFS.
+fn write(dir: &Path, files: &ClientFiles, old_cert: Option<&[u8]>) -> io::Result<()> {
+    if fs::read(dir.join(CLIENT_CERT)).ok().as_deref() != old_cert {
+        return Err(io::Error::other("another command has written a certificate there in the meantime"));
+    }
     if !files.nodes.is_empty() {
         durable::replace(&dir.join(remote::NODES_FILE), remote::lines(&files.nodes).as_bytes())?;
     }
@@ -73,4 +78,25 @@ fn write(dir: &Path, files: &ClientFiles) -> io::Result<()> {
         return Ok(());
     }
     durable::replace_private(&dir.join(CLIENT_KEY), files.client_key.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_command_that_has_lost_its_lock_replaces_no_newer_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = |text: &str| -> ClientFiles {
+            serde_json::from_value(json!({"ca_cert": "ca", "client_cert": text, "client_key": text})).unwrap()
+        };
+        let key = || fs::read_to_string(dir.path().join(CLIENT_KEY)).unwrap();
+        write(dir.path(), &files("quick"), None).unwrap();
+        write(dir.path(), &files("late"), None).unwrap_err();
+        assert_eq!(key(), "quick");
+        write(dir.path(), &files("renewed"), Some(b"quick")).unwrap();
+        assert_eq!(key(), "renewed");
+    }
 }
