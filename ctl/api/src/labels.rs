@@ -7,6 +7,9 @@ pub use blkrepl_cluster::labels::{Labels, check, check_key};
 
 use crate::Refusal;
 
+/// How the keys begin by which the CSI driver knows its volumes.
+pub const CSI_PREFIX: &str = "blkrepl.io/";
+
 /// The new value of each key that changes; `None` removes the label.
 pub type LabelChange = BTreeMap<String, Option<String>>;
 

@@ -170,3 +170,12 @@ fn of_parameters(new: &NewVolume) -> VolumeCreate {
         ..VolumeCreate::default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    /// Every volume of the driver has this label, and `blkrepl apply --delete` spares it for that.
+    #[test]
+    fn the_label_of_the_content_marks_a_volume_as_the_drivers() {
+        assert!(super::CONTENT_LABEL.starts_with(blkrepl_api::labels::CSI_PREFIX));
+    }
+}

@@ -84,9 +84,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
 
 /// A volume that no `owns` names keeps its owner, because a provisioner creates volumes after the file was written.
 pub(super) fn give_volumes(draft: &mut Draft<'_>) {
-    let now = draft.present.setup.clients.iter();
-    let mut owners =
-        BTreeMap::from_iter(now.flat_map(|(name, it)| it.owns.iter().map(move |one| (one, name))));
+    let mut owners = draft.present.setup.provisioners();
     let mut named = BTreeMap::new();
     for (name, client) in &draft.wanted.clients {
         let path = ["client", name, "owns"];
@@ -98,7 +96,7 @@ pub(super) fn give_volumes(draft: &mut Draft<'_>) {
             if let Some(other) = named.insert(volume, name) {
                 draft.places.wrong(&path, format!("{other} owns {volume} too; a volume has one owner"));
             }
-            if owners.insert(volume, name) != Some(name) {
+            if owners.insert(volume, name) != Some(name.as_str()) {
                 let spec = VolumeSpec { owner: Some(name.clone()), ..VolumeSpec::default() };
                 draft.step(Step::Change(VolumeSet { volume: volume.clone(), spec }.into()));
             }
@@ -108,7 +106,7 @@ pub(super) fn give_volumes(draft: &mut Draft<'_>) {
     {
         for (name, client) in &mut draft.target.clients {
             if name == owner {
-                client.owns.insert(volume.clone());
+                client.owns.insert(volume.into());
             } else {
                 client.owns.remove(volume);
             }

@@ -36,6 +36,8 @@ pub(super) struct Draft<'a> {
     pub(super) wanted: &'a Setup,
     pub(super) present: &'a Present,
     pub(super) options: &'a Options,
+    /// The provisioner or driver that manages a volume now, by the volume's name.
+    pub(super) owners: BTreeMap<&'a str, &'a str>,
     pub(super) places: Places,
     pub(super) model: Model,
     /// What the cluster has after the last step.
@@ -44,20 +46,20 @@ pub(super) struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// What the file names, and without `--delete` also the rest of what the cluster has.
+    /// What is `wanted`, and without `--delete` also the rest of what the cluster has.
     pub(super) fn merged<T: Clone>(
         &mut self,
         kind: &str,
         now: &BTreeMap<String, T>,
-        wanted: &BTreeMap<String, T>,
+        mut wanted: BTreeMap<String, T>,
     ) -> BTreeMap<String, T> {
-        let mut all = wanted.clone();
-        for (name, one) in now.iter().filter(|(name, _)| !wanted.contains_key(*name) && !self.options.deletes)
-        {
-            self.plan.report.kept.push(format!("{kind} {name}"));
-            all.insert(name.clone(), one.clone());
+        for (name, one) in now {
+            if !self.options.deletes && !wanted.contains_key(name) {
+                self.plan.report.kept.push(format!("{kind} {name}"));
+                wanted.insert(name.clone(), one.clone());
+            }
         }
-        all
+        wanted
     }
 
     pub(super) fn step(&mut self, step: Step) {

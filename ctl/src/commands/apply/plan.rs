@@ -25,15 +25,14 @@ impl Plan {
         }
         let plan = Self { report: Report::default(), trials: Vec::new(), steps: Vec::new() };
         let (model, target) = (Model::of(present)?, Setup::default());
-        let mut draft = Draft { wanted, present, options, places, model, target, plan };
         let now = &present.setup;
-        draft.target.volumes.clone_from(&wanted.volumes);
-        draft.target.clients.clone_from(&wanted.clients);
-        owners::spare(&mut draft);
-        let named = draft.target.clone();
-        draft.target.volumes = draft.merged("volume", &now.volumes, &named.volumes);
-        draft.target.services = draft.merged("service", &now.services, &wanted.services);
-        draft.target.clients = draft.merged("client", &now.clients, &named.clients);
+        let owners = owners::of(now);
+        let mut draft = Draft { wanted, present, options, owners, places, model, target, plan };
+        let volumes = owners::spare_volumes(&mut draft);
+        let clients = owners::spare_clients(&mut draft);
+        draft.target.volumes = draft.merged("volume", &now.volumes, volumes);
+        draft.target.services = draft.merged("service", &now.services, wanted.services.clone());
+        draft.target.clients = draft.merged("client", &now.clients, clients);
         // The quick steps come before those that copy data. A volume is deleted only after its service has let it go.
         zones::plan(&mut draft);
         pools::add(&mut draft);

@@ -211,6 +211,15 @@ impl Setup {
             .collect()
     }
 
+    /// The client that owns each volume that has one, by the volume's name.
+    pub(crate) fn provisioners(&self) -> BTreeMap<&str, &str> {
+        let mut owners = BTreeMap::new();
+        for (name, client) in &self.clients {
+            owners.extend(client.owns.iter().map(|volume| (volume.as_str(), name.as_str())));
+        }
+        owners
+    }
+
     /// Replaces each secret with [`HIDDEN`].
     pub(crate) fn hide_secrets(&mut self) {
         for secret in self.notify.iter_mut().flat_map(secrets).filter_map(|(_, secret)| secret.as_mut()) {
