@@ -26,7 +26,12 @@ pub(super) struct Call<'a> {
 impl Call<'_> {
     pub(super) fn answer(&self, method: &str, bytes: &[u8]) -> Result<Vec<u8>> {
         let Self { stager, busy, .. } = *self;
-        let change = |id: &str, work: &dyn Fn() -> Result<()>| alone(busy, id, work).map(|()| Empty {});
+        let change = |id: &str, work: &dyn Fn() -> Result<()>| {
+            alone(busy, id, || {
+                stager.respell(id, |path| self.own_path(path))?;
+                work().map(|()| Empty {})
+            })
+        };
         match method {
             "NodeGetCapabilities" => answer(bytes, |Empty {}| Ok(capabilities(&CAPABILITIES))),
             "NodeGetInfo" => answer(bytes, |Empty {}| Ok(Text { id: stager.host.clone() })),

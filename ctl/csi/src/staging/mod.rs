@@ -8,7 +8,7 @@ mod file_system;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -66,6 +66,18 @@ impl Stager {
 
     fn device(&self, id: &str) -> Option<Arc<Device>> {
         lock(&self.devices).get(id).cloned()
+    }
+
+    /// Records the place where a volume is staged as `own_path` spells it. An earlier agent may have recorded the
+    /// kubelet's spelling, which no later call would match.
+    pub(crate) fn respell(&self, id: &str, own_path: impl Fn(&Path) -> PathBuf) -> Result<()> {
+        let Some(device) = self.device(id) else { return Ok(()) };
+        let Some(recorded) = device.mapping().staged_at else { return Ok(()) };
+        let own = own_path(&recorded);
+        if own != recorded {
+            device.note(|it| it.staged_at = Some(own))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn stage(&self, id: &str, at: &Path, usage: &Usage) -> Result<()> {

@@ -2,6 +2,7 @@
 
 mod disasters;
 mod failover;
+mod kubelet;
 mod maintenance;
 mod manual;
 mod snapshots;
@@ -54,6 +55,8 @@ plays! {
     machines_are_lost(4): install, usage::a_guest_migrates, failover::cut_off, failover::pods_that_stay,
         failover::only_the_storage_is_cut_off, failover::the_node_of_a_dead_machine_is_deleted;
     upgrades_and_drains(3): install, maintenance::upgrade, maintenance::drains, maintenance::reinstall;
+    the_kubelet_has_another_directory(3): kubelet::a_wrong_value_is_named, install,
+        kubelet::a_path_of_an_earlier_agent_is_unstaged;
     the_manual_holds(4): manual::wiped_pools, manual::keys_and_backups, manual::a_machine_leaves_and_returns;
     disasters_lose_no_data(3): install, disasters::power_loss, disasters::older_etcd, disasters::wiped_machine;
     the_controller_dies_at_each_step(3): install, disasters::dying_controllers;
