@@ -45,7 +45,9 @@ fn run() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { lease_ms, ..ClusterOptions::dev(SIZE) })?;
     let mut verifier =
         Verifier::new(cluster.targets()?, VerifierOptions { eases: false, ..VerifierOptions::default() });
-    let (mut outages, mut announced, mut elected) = (Vec::new(), Vec::new(), Vec::new());
+    let mut outages = Vec::new();
+    let mut announced = Vec::new();
+    let mut elected = Vec::new();
     for (leaves_sentry, leads) in [(false, false), (true, false), (true, true)].repeat(ROUNDS) {
         if leaves_sentry {
             place_primary(&mut cluster, leads)?;

@@ -86,7 +86,8 @@ impl Core {
     /// If the primary does not serve.
     #[must_use]
     pub fn pair() -> (Self, Self) {
-        let (mut primary, mut secondary) = (Self::start(0, 2), Self::start(1, 2));
+        let mut primary = Self::start(0, 2);
+        let mut secondary = Self::start(1, 2);
         for (here, there) in [(&mut primary, 1), (&mut secondary, 0)] {
             let Member { node, incarnation } = member(there);
             here.replica.handle_peer(
@@ -186,7 +187,8 @@ impl Core {
     }
 
     fn request(&mut self, op: ClientOp) {
-        let (offset, len) = (self.next_block() * u64::from(BLOCK_BYTES), u64::from(BLOCK_BYTES));
+        let offset = self.next_block() * u64::from(BLOCK_BYTES);
+        let len = u64::from(BLOCK_BYTES);
         let cookie = Cookie(take(&mut self.next_cookie));
         let request = ClientRequest { conn: CONN, cookie, op, offset, len, fua: false };
         self.replica.handle_client(NOW, ClientInput::Request(request));
@@ -297,7 +299,8 @@ mod tests {
 
     #[test]
     fn each_step_answers_one_request() {
-        let (mut alone, (mut primary, mut secondary)) = (Core::alone(), Core::pair());
+        let mut alone = Core::alone();
+        let (mut primary, mut secondary) = Core::pair();
         let answers = |core: &mut Core, step: fn(&mut Core)| {
             let before = core.answered;
             step(core);

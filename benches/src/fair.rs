@@ -223,11 +223,13 @@ fn table(load: &str, samples: &[Vec<Sample>; OTHERS.len()]) -> String {
     for ((name, _), runs) in OTHERS.iter().zip(samples) {
         let cell = medians(runs);
         let of = |value: fn(&Cell) -> f64| {
-            let (mine, base) = (cell.as_ref().map(value), alone.as_ref().map(value));
+            let mine = cell.as_ref().map(value);
+            let base = alone.as_ref().map(value);
             (mine, ratio(mine, base))
         };
-        let ((rate, rate_x), (p50, p50_x), (p99, p99_x)) =
-            (of(|c| c.iops), of(|c| c.p50_us), of(|c| c.p99_us));
+        let (rate, rate_x) = of(|c| c.iops);
+        let (p50, p50_x) = of(|c| c.p50_us);
+        let (p99, p99_x) = of(|c| c.p99_us);
         let other = median(runs.iter().filter_map(|run| run.other_iops).collect());
         // Writing to a string does not fail.
         let _ = writeln!(

@@ -34,8 +34,10 @@ pub struct Options {
 
 /// Writes [`CHANGED`] bytes of noise, in `pieces` that are spread evenly over `db`.
 fn change(fleet: &Fleet, pieces: u64, seed: u64) -> Result<()> {
-    let (mut client, mut random) = (NEAR.connect(fleet, "db")?, Random::new(seed));
-    let (len, stride) = (CHANGED / pieces, client.size() / pieces);
+    let mut client = NEAR.connect(fleet, "db")?;
+    let mut random = Random::new(seed);
+    let len = CHANGED / pieces;
+    let stride = client.size() / pieces;
     for piece in 0..pieces {
         let at = piece * stride + random.below((stride - len) / BLOCK + 1) * BLOCK;
         client.write(at, &random.bytes(len as usize))?;
@@ -45,14 +47,17 @@ fn change(fleet: &Fleet, pieces: u64, seed: u64) -> Result<()> {
 
 /// Lets a paused mirror send what has changed, pauses it again, and prints what that took.
 fn measure_pass(fleet: &Fleet, what: &str) -> Result<()> {
-    let (second, begun) = (UNIX_EPOCH.elapsed()?.as_secs(), Instant::now());
+    let second = UNIX_EPOCH.elapsed()?.as_secs();
+    let begun = Instant::now();
     let received = FAR.counter(fleet, "received_bytes")?;
     NEAR.must(fleet, "mirror resume shop")?;
     // The pause may have stopped an earlier pass, which ends first.
     FAR.wait(fleet, "a pass", |mirror| mirror["recovery"]["time"].as_u64() >= Some(second))?;
-    let (time, sent) = (begun.elapsed().as_secs_f64(), FAR.counter(fleet, "received_bytes")? - received);
+    let time = begun.elapsed().as_secs_f64();
+    let sent = FAR.counter(fleet, "received_bytes")? - received;
     NEAR.must(fleet, "mirror pause shop")?;
-    let (times, share) = (sent as f64 / CHANGED as f64, sent as f64 / time / long_link::RATE as f64);
+    let times = sent as f64 / CHANGED as f64;
+    let share = sent as f64 / time / long_link::RATE as f64;
     println!("{what}: sent {times:.3} times the changes in {time:.1} s, which is {share:.2} of the link");
     Ok(())
 }
@@ -65,7 +70,8 @@ fn measure_pgbench(fleet: &Fleet, minutes: u64) -> Result<()> {
     FAR.wait_caught_up(fleet)?;
     NEAR.must(fleet, "mirror pause shop")?;
     NEAR.must(fleet, "mirror set shop --every 1m")?;
-    let (mut with, mut without) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for _ in 0..minutes {
         without.push(pgbench::rate(shop.server(), 60)?);
         // The pass begins at once, and brings the minute before.
@@ -90,7 +96,8 @@ pub fn run(options: &Options) -> Result<()> {
     if let Some(reason) = long_link::unavailable().or_else(pgbench::unavailable) {
         bail!("{reason}");
     }
-    let (mut fleet, bridge) = (Fleet::new()?, Bridge::new(4)?);
+    let mut fleet = Fleet::new()?;
+    let bridge = Bridge::new(4)?;
     let _link = LongLink::new(&bridge, 4, &fleet.home("link.log"))?;
     fleet.bridge = Some(bridge);
     [NEAR, FAR].iter().try_for_each(|site| site.found(&mut fleet))?;

@@ -15,7 +15,8 @@ const DISK_MAX: u64 = 1 << 50;
 /// can be given back, equal to itself and newer than it was.
 pub fn drbd_superblock(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
-    let (magic, disk) = (input.u8(), (1 << (input.u8() % 51)) / BLOCK * BLOCK);
+    let magic = input.u8();
+    let disk = (1 << (input.u8() % 51)) / BLOCK * BLOCK;
     let mut bytes = [0; LEN];
     put(&mut bytes, 0, input.rest());
     if let 1..=3 = magic {
@@ -39,7 +40,8 @@ pub fn drbd_superblock(data: &[u8]) -> Verdict {
     let back = found.made_equal(0x1234_5678_9abc_def0, size / BLOCK * BLOCK);
     let again = DrbdSuperblock::decode(back.bytes()).expect("good numbers").expect("a magic number");
     assert_eq!(again, back);
-    let (was, is) = (found.side(), back.side());
+    let was = found.side();
+    let is = back.side();
     assert_eq!(is.relation_of(&is), Relation::Equal);
     assert!(is.consistent && is.up_to_date && !is.crashed && is.left_behind.is_empty());
     if was.current.is_some() && was.current != is.current {

@@ -143,7 +143,8 @@ impl Disk {
 
     /// Everything of a page's header but the checksum.
     fn header(&self, place: usize, (since, seq): Stamp) -> [u8; PAGE_HEADER_LEN] {
-        let (slot_pages, page) = (place / PAGES_PER_GROUP, place % PAGES_PER_GROUP);
+        let slot_pages = place / PAGES_PER_GROUP;
+        let page = place % PAGES_PER_GROUP;
         let number = slot_pages / 2 * PAGES_PER_GROUP + page;
         let mut header = [0; PAGE_HEADER_LEN];
         put(&mut header, 0, b"BRpg");
@@ -190,7 +191,10 @@ impl Disk {
     /// What the format says that this holds: the set bits; damaged pages, and those of them that are not reported; the
     /// highest number of a page.
     fn expected(&self) -> (Vec<Run>, [u32; 2], u64) {
-        let (mut runs, mut damaged, mut unreported, mut seq_max) = (Runs::default(), 0, 0, 0);
+        let mut runs = Runs::default();
+        let mut damaged = 0;
+        let mut unreported = 0;
+        let mut seq_max = 0;
         let latest =
             (0..self.places()).filter_map(|place| self.valid(place)).map(|((since, _), _)| since).max();
         for group in 0..self.places() / (2 * PAGES_PER_GROUP) {
@@ -260,7 +264,8 @@ pub fn metadata_pages(data: &[u8]) -> Verdict {
     let mut disk = Disk::new(input.u8());
     let torn = input.u8();
     while !input.is_empty() {
-        let (place, kind) = (usize::from(input.u8()) % disk.places(), input.u8());
+        let place = usize::from(input.u8()) % disk.places();
+        let kind = input.u8();
         let len = usize::from(input.u16());
         apply_record(&mut disk, place, kind % 5, input.take(len));
     }

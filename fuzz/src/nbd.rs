@@ -308,7 +308,8 @@ fn extents_of(request: &FrontRequest) -> Vec<Extent> {
     let mut left = request.len;
     let mut extents = Vec::new();
     for n in 0..count.min(left) {
-        let (len, state) = (piece.min(left), request.handle >> (n % 60));
+        let len = piece.min(left);
+        let state = request.handle >> (n % 60);
         left -= len;
         extents.push(Extent { len, hole: state & 1 != 0, dirty: state & 2 != 0 });
     }

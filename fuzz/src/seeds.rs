@@ -214,7 +214,8 @@ fn frame(messages: &[(PeerMsg, &[u8])]) -> Vec<u8> {
 }
 
 fn frames() -> Vec<Seed> {
-    let (reign, blocks) = (Reign(3), BlockRange { start: BlockIndex(17), count: 1 });
+    let reign = Reign(3);
+    let blocks = BlockRange { start: BlockIndex(17), count: 1 };
     let content: Vec<u8> = [7, 0, 1, 0xff].repeat(1024);
     let payload = Payload { buf: BufId(0), len: 4096, check: crc32fast::hash(&content) };
     let view = control::founded().config_view(control::VOLUME).expect("the volume");
@@ -318,7 +319,8 @@ fn superblocks() -> Vec<Seed> {
         let [a, b] = [a.encode(SuperblockCopy::A), b.encode(SuperblockCopy::B)];
         [&[0], &a[..FIELDS_LEN], &b[..FIELDS_LEN]].concat()
     };
-    let (older, newer) = (superblock(8), superblock(9));
+    let older = superblock(8);
+    let newer = superblock(9);
     let resync = Superblock {
         inconsistent: Some(InconsistentMark { epoch: Epoch(4), reign: Reign(3), source: run_of(1) }),
         member: None,
@@ -403,7 +405,9 @@ fn control_values() -> Vec<Seed> {
     let ops = control::founding();
     let create = ops.last().cloned().expect("the volume");
     let propose = |kind| {
-        let (id, volume, by) = (ProposalId(3), control::VOLUME, control::member(1));
+        let id = ProposalId(3);
+        let volume = control::VOLUME;
+        let by = control::member(1);
         ClusterOp::Propose(Proposal { id, volume, expected_epoch: Epoch(1), by, kind })
     };
     let join = propose(ProposalKind::Join(control::member(2)));
@@ -417,14 +421,17 @@ fn control_values() -> Vec<Seed> {
     // With what the first release does not know: the body has names.
     let raise = ClusterOp::RaiseLevel(Level::CHECKSUMS);
     let drop = propose(ProposalKind::Drop(control::member(2)));
-    let (volume, from, to) = (control::VOLUME, "vol0".into(), "db".into());
+    let volume = control::VOLUME;
+    let from = "vol0".into();
+    let to = "db".into();
     let rename = ClusterOp::RenameVolume { volume, from, to };
     let addrs = NodeAddrs { control: "a:1".into(), second: "b".into(), ..NodeAddrs::default() };
     let incarnation = control::member(1).incarnation;
     let second = ClusterOp::Register { node: NodeId(1), incarnation, os_boot: 1, addrs };
     let risk = FindingKey { kind: FindingKind::OneCopy, subject: Subject::Volume(volume) };
     let accept = ClusterOp::Health(HealthOp::Accept { risk, accepted: true });
-    let (run, failure) = (BackupRun { time: 1, place: "/mnt".into() }, Some("full".into()));
+    let run = BackupRun { time: 1, place: "/mnt".into() };
+    let failure = Some("full".into());
     let backup = ClusterOp::Backup(BackupOp::Record { volume, run, failure, interval_s: Some(60) });
     let change = [("app".into(), Some("db".into())), ("old".into(), None)].into();
     let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };
@@ -436,7 +443,9 @@ fn control_values() -> Vec<Seed> {
     let schedule = ClusterOp::Schedule(blkrepl_cluster::ScheduleOp::Set(schedule));
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
-    let (kind, node, text) = (history::EntryKind::Command, "n1".into(), "root: demote: done".into());
+    let kind = history::EntryKind::Command;
+    let node = "n1".into();
+    let text = "root: demote: done".into();
     let entries = vec![(1, history::Entry { time_ms: 1, kind, node, name: Some("root".into()), text })];
     let report = ClusterOp::History(history::Report { by: control::member(1), entries });
     let timed =

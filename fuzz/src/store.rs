@@ -14,7 +14,8 @@ const PAGE_LEN: usize = 512;
 /// accepted is written and read again as itself, and a change set stays near its volume.
 pub fn snapshot_store(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
-    let (control, mut bytes) = (input.u8(), input.rest().to_vec());
+    let control = input.u8();
+    let mut bytes = input.rest().to_vec();
     let checksum = |parts: &[&[u8]]| {
         crc32fast::hash(&[&STORE.to_le_bytes(), &parts.concat()[..]].concat()).to_le_bytes()
     };
@@ -37,7 +38,8 @@ pub fn snapshot_store(data: &[u8]) -> Verdict {
             Verdict::of(decode_table_page(&page, 0, STORE).is_some())
         }
         _ => {
-            let (mut set, mut rest) = (ChangeSet::default(), Some(&bytes[..]));
+            let mut set = ChangeSet::default();
+            let mut rest = Some(&bytes[..]);
             while let Some(bytes) = rest.filter(|bytes| !bytes.is_empty()) {
                 rest = set.decode_page(bytes, BLOCKS);
             }

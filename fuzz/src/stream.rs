@@ -18,7 +18,8 @@ const KIND_END: u8 = 4;
 /// difference, and an accepted stream stays within its volume and can be made again.
 pub fn snapshot_stream(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
-    let (control, mut stream) = (input.u8(), input.rest().to_vec());
+    let control = input.u8();
+    let mut stream = input.rest().to_vec();
     if control & AS_IT_IS == 0 {
         make_good(&mut stream);
     }
@@ -26,7 +27,8 @@ pub fn snapshot_stream(data: &[u8]) -> Verdict {
     assert_eq!(parse(&stream, usize::from(control / 2) + 1), parsed);
     let Ok(items) = parsed else { return Verdict::Refused };
     let [Item::Header(header), middle @ .., Item::End] = &items[..] else { panic!("no header, or no end") };
-    let (mut runs, mut next) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut next = 0;
     for item in middle {
         let Item::Run(run) = item else { panic!("{item:?} among the runs") };
         assert!(run.offset() >= next && run.end() <= header.size);
@@ -40,7 +42,8 @@ pub fn snapshot_stream(data: &[u8]) -> Verdict {
 }
 
 fn parse(stream: &[u8], step: usize) -> Result<Vec<Item>, StreamError> {
-    let (mut parser, mut items) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut items = Vec::new();
     for mut piece in stream.chunks(step) {
         while let Some(item) = parser.next_item(&mut piece)? {
             items.push(item);

@@ -21,7 +21,8 @@ const FIELDS: usize = 8;
 /// accepted, and reports it.
 pub fn sums_record(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
-    let (control, mut record) = (input.u8(), vec![0; 32 << 10]);
+    let control = input.u8();
+    let mut record = vec![0; 32 << 10];
     put(&mut record, 8, input.rest());
     if control & 1 != 0 {
         let number = |at: usize| usize::from(u16::from_le_bytes([record[at], record[at + 1]]));
@@ -43,7 +44,8 @@ pub fn sums_record(data: &[u8]) -> Verdict {
         return Verdict::Refused;
     }
     let me = Member { node: image.superblock.node, incarnation: image.superblock.current };
-    let (sums, now) = (SumsContext::default(), Nanos(1));
+    let sums = SumsContext::default();
+    let now = Nanos(1);
     let boot = Boot {
         me,
         os_boot: 1,

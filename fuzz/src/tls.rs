@@ -36,8 +36,8 @@ fn provider() -> rustls::crypto::CryptoProvider {
 }
 
 static SITE: LazyLock<Site> = LazyLock::new(|| {
-    let (authority, key) =
-        (Authority::new(Key::new().expect("a key")).expect("an authority"), Key::new().expect("a key"));
+    let authority = Authority::new(Key::new().expect("a key")).expect("an authority");
+    let key = Key::new().expect("a key");
     let subject = Subject::Node { id: NodeId(1), name: "n1", hosts: &[] };
     let certificate = authority.issue(subject, &key, None).expect("a certificate");
     let der = |pem: String| CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
@@ -59,7 +59,9 @@ pub(crate) fn node() -> Identity {
 
 /// Feeds a server what it wants of `bytes`. Returns what it still wants.
 fn feed(server: &mut Handshake, bytes: &[u8], out: &mut Vec<u8>) -> Result<usize, TlsError> {
-    let (mut input, mut wants, mut taken) = (Input::new(bytes), server.advance(&[], out)?, 0);
+    let mut input = Input::new(bytes);
+    let mut wants = server.advance(&[], out)?;
+    let mut taken = 0;
     while let Some(part) = input.exactly(wants).filter(|_| wants > 0) {
         taken += wants;
         assert!(
@@ -82,7 +84,8 @@ fn shake(certificate: Vec<u8>) -> Result<(ClientConnection, Handshake), TlsError
     let mut client = ClientConnection::new(config.into(), ANY_NODE.try_into().expect("a name"))?;
     let mut server = Handshake::server(&SITE.node, Purpose::Plain)?;
     for _ in 0..2 {
-        let (mut up, mut down) = (Vec::new(), Vec::new());
+        let mut up = Vec::new();
+        let mut down = Vec::new();
         client.write_tls(&mut up)?;
         feed(&mut server, &up, &mut down)?;
         client.read_tls(&mut down.as_slice())?;
@@ -97,8 +100,8 @@ fn shake(certificate: Vec<u8>) -> Result<(ClientConnection, Handshake), TlsError
 pub fn tls_handshake(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
     if input.u8().is_multiple_of(2) {
-        let (mut server, mut out) =
-            (Handshake::server(&SITE.node, Purpose::Plain).expect("a server"), Vec::new());
+        let mut server = Handshake::server(&SITE.node, Purpose::Plain).expect("a server");
+        let mut out = Vec::new();
         let wants = feed(&mut server, input.rest(), &mut out);
         assert!(out.len() <= HANDSHAKE_LEN_MAX && !matches!(wants, Ok(0)));
         return Verdict::of(wants.is_ok() && !out.is_empty());
@@ -126,7 +129,9 @@ pub fn tls_records(data: &[u8]) -> Verdict {
         panic!("another cipher than the provider's first");
     };
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("a key"));
-    let (mut input, mut wire, mut sent) = (Input::new(data), Vec::new(), Vec::<u8>::new());
+    let mut input = Input::new(data);
+    let mut wire = Vec::new();
+    let mut sent = Vec::<u8>::new();
     while !input.is_empty() {
         let len = input.u16();
         let mut inner = input.take(usize::from(len & 0x7fff)).to_vec();

@@ -64,7 +64,10 @@ fn run(name: &str) {
     let seconds = number("BLKREPL_FUZZ_SECONDS").map(Duration::from_secs);
     let most = if name.starts_with("tls_") { HANDSHAKES } else { INPUTS };
     let inputs: Vec<Vec<u8>> = files.into_iter().map(|(_, bytes)| bytes).collect();
-    let (mut rng, started, mut done, mut accepted) = (Rng::new(seed), Instant::now(), 0_u64, 0_u64);
+    let mut rng = Rng::new(seed);
+    let started = Instant::now();
+    let mut done = 0_u64;
+    let mut accepted = 0_u64;
     while seconds.map_or(done < most, |time| started.elapsed() < time) {
         let input = rng.input(&inputs);
         match catch_unwind(AssertUnwindSafe(|| target(&input))) {

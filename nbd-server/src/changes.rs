@@ -34,7 +34,8 @@ pub(crate) fn descriptors(
     longest: u64,
 ) -> impl Iterator<Item = (u64, u32)> {
     let block_len = u64::from(BLOCK_SIZE_DEFAULT);
-    let (mut at, end) = (offset, offset.saturating_add(len));
+    let mut at = offset;
+    let end = offset.saturating_add(len);
     std::iter::from_fn(move || {
         let block = (at < end).then_some(at / block_len)?;
         let (until, state) = match changes.next_changed(block) {

@@ -214,7 +214,8 @@ impl Iterator for Descriptors<'_> {
         let (merged, rest) = self.extents.split_at(same);
         let len = merged.iter().fold(0_u64, |len, extent| len.saturating_add(extent.len)).min(self.left);
         if len > self.longest {
-            (self.extents, self.left) = (&[], 0);
+            self.extents = &[];
+            self.left = 0;
             return Some((self.longest, state));
         }
         self.extents = rest;

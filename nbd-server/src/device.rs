@@ -63,10 +63,8 @@ pub fn write_through(connection: &OwnedFd) -> io::Result<bool> {
 }
 
 fn ask(connection: &OwnedFd, command: u16, (handle, offset, len): (u64, u64, u32)) -> io::Result<bool> {
-    let (header, mut reply) = (
-        RequestHeader { flags: proto::BLKREPL_COMMAND_FLAGS, command, handle, offset, len },
-        [0; SIMPLE_REPLY_LEN],
-    );
+    let header = RequestHeader { flags: proto::BLKREPL_COMMAND_FLAGS, command, handle, offset, len };
+    let mut reply = [0; SIMPLE_REPLY_LEN];
     set_socket_timeout(connection, Timeout::Recv, Some(REPLY_TIMEOUT))?;
     send(connection, &header.encode(), SendFlags::NOSIGNAL)?;
     let (got, _) = rustix::io::retry_on_intr(|| recv(connection, &mut reply, RecvFlags::WAITALL))?;

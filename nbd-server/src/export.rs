@@ -47,7 +47,8 @@ impl ClientOrigin {
         match self {
             Self::Unix => None,
             Self::Tcp { remote, local } => {
-                let (remote, local) = (remote.to_canonical(), local.to_canonical());
+                let remote = remote.to_canonical();
+                let local = local.to_canonical();
                 (!remote.is_loopback() && remote != local).then_some(remote)
             }
         }

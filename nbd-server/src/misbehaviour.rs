@@ -285,7 +285,8 @@ mod tests {
 
     #[test]
     fn a_kind_has_one_line_per_host_and_pause_which_says_how_many_there_were() {
-        let (mut log, start) = (Limiter::default(), Instant::now());
+        let mut log = Limiter::default();
+        let start = Instant::now();
         assert_eq!(log.say(CounterKind::Violation, host(1), start), Some(0));
         for _ in 0..1000 {
             assert_eq!(log.say(CounterKind::Violation, host(1), start + LOG_INTERVAL / 2), None);
@@ -306,7 +307,8 @@ mod tests {
 
     #[test]
     fn hosts_without_number_take_bounded_memory_and_few_lines() {
-        let (mut log, start) = (Limiter::default(), Instant::now());
+        let mut log = Limiter::default();
+        let start = Instant::now();
         let said =
             (0..100_000).filter(|n| log.say(CounterKind::Violation, host(*n), start).is_some()).count();
         assert_eq!((said, log.lines.len()), (LINES_MAX + 1, LINES_MAX + 1));

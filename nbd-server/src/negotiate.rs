@@ -356,7 +356,8 @@ impl Negotiation {
         if magic != proto::IHAVEOPT {
             return NegotiationStatus::Close(CloseReason::BadMagic(magic));
         }
-        let (option, len) = (be32(header, 8), be32(header, 12));
+        let option = be32(header, 8);
+        let len = be32(header, 12);
         self.options += 1;
         if self.options as usize > OPTIONS_MAX as usize + OPTIONS_PER_SNAPSHOT * self.listed_snapshots {
             return NegotiationStatus::Close(CloseReason::TooManyOptions);
@@ -531,7 +532,8 @@ impl Negotiation {
         let option = proto::NBD_OPT_BLKREPL_SESSION;
         let parts = data.split_first_chunk::<16>().map(|(id, rest)| (*id, <[u8; 8]>::try_from(rest)));
         if let Some((id, Ok(generation))) = parts {
-            let (id, generation) = (u128::from_be_bytes(id), u64::from_be_bytes(generation));
+            let id = u128::from_be_bytes(id);
+            let generation = u64::from_be_bytes(generation);
             self.session = Some(ClientSession { id, generation });
             put_reply(out, option, proto::NBD_REP_ACK, &[]);
         } else {

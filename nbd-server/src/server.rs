@@ -292,7 +292,8 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
     from: ClientOrigin,
     exports: &dyn Exports,
 ) -> io::Result<Result<Negotiated, CloseReason>> {
-    let (policy, mut greeting) = (exports.tls(from), Vec::new());
+    let policy = exports.tls(from);
+    let mut greeting = Vec::new();
     let mut machine = Negotiation::new(from, &mut greeting).with_tls(&policy);
     let identity = match haggle(socket, &mut machine, greeting, exports).await? {
         NegotiationResult::Negotiated(agreed) => return Ok(Ok(*agreed)),

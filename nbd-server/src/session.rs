@@ -269,7 +269,8 @@ impl Session {
     /// chunks follow. `len` is the length of the chunk's payload in bytes.
     fn put_chunk(&self, request: &FrontRequest, flags: u16, kind: u16, len: u32, out: &mut Vec<u8>) {
         if self.replies == Replies::Extended {
-            let (handle, offset) = (request.handle, request.offset);
+            let handle = request.handle;
+            let offset = request.offset;
             let len = u64::from(len);
             out.extend_from_slice(&proto::encode_extended_chunk(flags, kind, handle, offset, len));
         } else {

@@ -174,9 +174,12 @@ impl Client {
 
 /// The fewest allocations that one window of requests took.
 fn fewest(client: &mut Client, commands: &[u16], depth: usize) -> usize {
-    let (mut fewest, mut rounds, mut slow) = (usize::MAX, REQUESTS / depth / commands.len(), 0);
+    let mut fewest = usize::MAX;
+    let mut rounds = REQUESTS / depth / commands.len();
+    let mut slow = 0;
     for _ in 0..WINDOWS {
-        let (region, begun) = (Region::new(ALLOCATOR), Instant::now());
+        let region = Region::new(ALLOCATOR);
+        let begun = Instant::now();
         for _ in 0..rounds {
             commands.iter().for_each(|command| client.round(*command, depth));
         }
@@ -187,7 +190,8 @@ fn fewest(client: &mut Client, commands: &[u16], depth: usize) -> usize {
         }
         slow = if begun.elapsed() > WINDOW_TIME_MAX { slow + 1 } else { 0 };
         if slow == SLOW_WINDOWS_MAX {
-            (rounds, slow) = (rounds.div_ceil(2), 0);
+            rounds = rounds.div_ceil(2);
+            slow = 0;
         }
     }
     fewest
@@ -207,7 +211,8 @@ fn connect(volume: &VolumeHandle) -> Client {
     let (socket, there) = UnixStream::pair().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let session = Box::new(Session::new(&ExportInfo::new("vol0", SIZE), Replies::Simple));
-    let (theirs, guard) = (OwnedFd::from(there).into(), Box::new(|_| ()));
+    let theirs = OwnedFd::from(there).into();
+    let guard = Box::new(|_| ());
     volume.client_connected(NegotiatedClient {
         snapshot: None,
         spares: None,
@@ -219,7 +224,8 @@ fn connect(volume: &VolumeHandle) -> Client {
         name: "test".into(),
         guard,
     });
-    let (out, content) = (Vec::with_capacity(4 << 20), vec![7; LARGE]);
+    let out = Vec::with_capacity(4 << 20);
+    let content = vec![7; LARGE];
     Client { socket, out, content, at: 0, len: BLOCK }
 }
 
@@ -257,7 +263,8 @@ fn stop(volume: &VolumeHandle) {
 #[test]
 fn a_request_allocates_nothing_in_steady_state() {
     let dir = tempfile::tempdir().unwrap();
-    let (primary, secondary) = (replica(&dir, 0, 2), replica(&dir, 1, 2));
+    let primary = replica(&dir, 0, 2);
+    let secondary = replica(&dir, 1, 2);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (there, _) = listener.accept().unwrap();

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn ports_lie_below_those_of_outgoing_connections_and_are_not_given_twice() {
-        let (a, b) = (free_ports::<8>().unwrap(), free_ports::<8>().unwrap());
+        let a = free_ports::<8>().unwrap();
+        let b = free_ports::<8>().unwrap();
         assert!(a.iter().all(|port| !b.contains(port) && Claim::take(&format!("port/{port}")).is_none()));
         let outgoing = (0..8).map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
         let lowest = outgoing.map(|l| l.local_addr().unwrap().port()).min().unwrap();

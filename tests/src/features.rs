@@ -148,7 +148,8 @@ mod tests {
         let of = |pairs: &[(&str, &str)]| -> Features {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
-        let (ours, theirs) = (of(&[("a", "yes"), ("b", "x, y")]), of(&[("a", "no"), ("c", "1")]));
+        let ours = of(&[("a", "yes"), ("b", "x, y")]);
+        let theirs = of(&[("a", "no"), ("c", "1")]);
         let text = table(&[("ours".to_owned(), ours), ("theirs 1.0".to_owned(), theirs)]);
         assert_eq!(text.lines().nth(3), Some("| `b` | x, y | not said |"));
         let read = first_column(&format!("before\n\n{text}\nafter\n"));

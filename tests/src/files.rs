@@ -17,8 +17,10 @@ const BLOCK: usize = 4096;
 /// Names the first 4 KiB block that differs, or the file that is too short.
 pub fn compare(left: &Path, right: &Path, len: u64) -> Result<()> {
     let open = |path: &Path| File::open(path).with_context(|| format!("open {}", path.display()));
-    let (mut a, mut b) = (open(left)?, open(right)?);
-    let (mut buffer_a, mut buffer_b) = (vec![0; CHUNK], vec![0; CHUNK]);
+    let mut a = open(left)?;
+    let mut b = open(right)?;
+    let mut buffer_a = vec![0; CHUNK];
+    let mut buffer_b = vec![0; CHUNK];
     let mut at = 0u64;
     while at < len {
         let part = usize::try_from((len - at).min(CHUNK as u64))?;
@@ -77,7 +79,8 @@ mod tests {
     #[test]
     fn files_that_differ_in_one_byte_are_told_apart_by_block() {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (dir.path().join("a"), dir.path().join("b"));
+        let a = dir.path().join("a");
+        let b = dir.path().join("b");
         let len = (3 << 20) + 100;
         make_random(&a, len, 5).unwrap();
         make_random(&b, len, 5).unwrap();

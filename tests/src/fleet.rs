@@ -47,7 +47,8 @@ pub struct Fleet {
 impl Fleet {
     /// None yet.
     pub fn new() -> Result<Self> {
-        let (network, dir) = (loopback_network()?, scratch_dir()?);
+        let network = loopback_network()?;
+        let dir = scratch_dir()?;
         Ok(Self { running: BTreeMap::new(), bridge: None, elsewhere: None, more_config: "", network, dir })
     }
 
@@ -87,7 +88,8 @@ impl Fleet {
     pub fn set_up(&self, node: &str, first: &[&str]) -> Result<Finished> {
         let home = self.home(node);
         let config = home.join("node.toml");
-        let (home, config) = (home.to_string_lossy(), config.to_string_lossy());
+        let home = home.to_string_lossy();
+        let config = config.to_string_lossy();
         let listen = self.address(node);
         let args = [first, &["--listen", &listen, "--config", &config, "--dir", &home]].concat();
         let finished = self.on_host(node, || self.run(&args))?;
@@ -197,7 +199,8 @@ impl Fleet {
     /// Gives a machine an address in another network, as its operator does: in the config, between two runs.
     pub fn readdress(&mut self, node: &str) -> Result<String> {
         self.end(node, Signal::TERM)?;
-        let (old, new) = (self.address(node), self.address(node).replace("127.41.", "127.42."));
+        let old = self.address(node);
+        let new = self.address(node).replace("127.41.", "127.42.");
         let config = self.home(node).join("node.toml");
         let text = std::fs::read_to_string(&config).context("read the config")?;
         ensure!(text.contains(&old), "{old} is not in the config of {node}: {text}");

@@ -20,7 +20,8 @@ impl Ledger {
     pub fn start(commit: impl Fn(u64) -> bool + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let committed = Arc::new(AtomicU64::new(0));
-        let (ends, counts) = (Arc::clone(&stop), Arc::clone(&committed));
+        let ends = Arc::clone(&stop);
+        let counts = Arc::clone(&committed);
         let thread = std::thread::spawn(move || {
             for number in 1.. {
                 if ends.load(Ordering::SeqCst) || !commit(number) {

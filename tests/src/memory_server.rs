@@ -178,7 +178,8 @@ impl Connection {
 /// Blocks of zeroes are holes; those at odd MiB are dirty. Not the whole answer, if there are many.
 fn extents(start: usize, bytes: &[u8]) -> Vec<Extent> {
     let states = bytes.chunks(4096).enumerate().map(|(n, block)| {
-        let (hole, dirty) = (block.iter().all(|byte| *byte == 0), (start / 4096 + n) / 256 % 2 == 1);
+        let hole = block.iter().all(|byte| *byte == 0);
+        let dirty = (start / 4096 + n) / 256 % 2 == 1;
         Extent { len: block.len() as u64, hole, dirty }
     });
     let mut out: Vec<Extent> = Vec::new();

@@ -251,7 +251,8 @@ impl Bridge {
 
     /// Ends what [`Self::cut_one_way`] did.
     fn heal_one_way(&self, from: u8, to: u8) -> Result<()> {
-        let (addr, mac) = (Self::addr(to).to_string(), mac(to));
+        let addr = Self::addr(to).to_string();
+        let mac = mac(to);
         self.host(from).ip(&["neigh", "replace", &addr, "lladdr", &mac, "dev", "eth0", "nud", "reachable"])
     }
 }

@@ -74,7 +74,8 @@ impl Shop {
     /// Makes the database on the volumes at these addresses, and starts it. The user `postgres` must be able to enter
     /// `dir`. Each unit of `scale` takes 15 MiB.
     pub fn create(dir: &Path, addresses: [String; 2], scale: u64) -> Result<Self> {
-        let (disks, root) = (mount(dir, addresses, Mount::format)?, dir.join("live"));
+        let disks = mount(dir, addresses, Mount::format)?;
+        let root = dir.join("live");
         // Both initdb and a recovery would flush each of a thousand files through nbdfuse.
         let new = dir.join("pg");
         Postgres::init(&new)?;

@@ -186,7 +186,10 @@ pub fn timing(lease_ms: Option<u64>) -> String {
     };
     // 1500, 400, 100, 400 and 800 by default.
     let part = |of_default: u64| lease * of_default / 1500;
-    let (renew, heartbeat, shortest, longest) = (part(400), part(100), part(400), part(800));
+    let renew = part(400);
+    let heartbeat = part(100);
+    let shortest = part(400);
+    let longest = part(800);
     format!(
         "[timing]\nlease_ms = {lease}\nrenew_ms = {renew}\nheartbeat_ms = {heartbeat}\n\
          election_min_ms = {shortest}\nelection_max_ms = {longest}\n\n"

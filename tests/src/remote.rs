@@ -31,8 +31,8 @@ pub struct Remote(BufReader<TlsStream<TcpStream>>);
 impl Remote {
     /// Connects as a client.
     pub fn connect(fleet: &Fleet, node: &str, client: &str) -> Result<Self> {
-        let (socket, identity) =
-            (TcpStream::connect((fleet.address(node), 7100))?, Identity::from_dir(&fleet.home(client))?);
+        let socket = TcpStream::connect((fleet.address(node), 7100))?;
+        let identity = Identity::from_dir(&fleet.home(client))?;
         socket.set_read_timeout(Some(COMMAND_LIMIT)).and(socket.set_nodelay(true))?;
         Ok(Self(BufReader::new(blkrepl_tls::connect_blocking(
             socket,

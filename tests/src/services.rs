@@ -107,8 +107,10 @@ impl Hosts<'_> {
         let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n\
                        [tls]\nnbd = \"require\"\ninsecure = true\n";
         fs::write(&config, fs::read_to_string(&config)?.replace("[listen]", &http) + section)?;
-        let (run, wrapper) = (self.run_dir(node), self.cluster.dir().join(format!("{node}.sh")));
-        let (run, program) = (run.display(), blkrepl()?.display());
+        let run = self.run_dir(node);
+        let wrapper = self.cluster.dir().join(format!("{node}.sh"));
+        let run = run.display();
+        let program = blkrepl()?.display();
         let script = format!(
             "#!/bin/sh\n[ \"$1\" = serve ] || exec '{program}' \"$@\"\nmkdir -p /run/blkrepl '{run}'\n\
              exec unshare --mount sh -c 'mount --bind \"$0\" /run/blkrepl && exec \"$@\"' '{run}' '{program}' \"$@\"\n"

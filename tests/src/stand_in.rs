@@ -158,10 +158,8 @@ impl Machine {
         let file = tempfile::NamedTempFile::new_in(&self.run)?.into_temp_path().keep()?;
         let mut session = fuser::Session::new(Shown(Arc::clone(&volume)), &file, &[])?;
         spawn(move || session.run());
-        let (file, sector) = (
-            file.to_string_lossy(),
-            options.iter().find_map(|it| it.strip_prefix("--block-size=")).unwrap_or("4096"),
-        );
+        let file = file.to_string_lossy();
+        let sector = options.iter().find_map(|it| it.strip_prefix("--block-size=")).unwrap_or("4096");
         let flags = if membership.only_reads { "-rf" } else { "-f" };
         let device = run_ok("losetup", &["--show", "-b", sector, flags, &file], COMMAND_LIMIT)?
             .stdout
@@ -170,7 +168,8 @@ impl Machine {
         crate::sweep::enter_loop(&device);
         run_ok("umount", &["--lazy", "--no-canonicalize", &file], COMMAND_LIMIT)?;
         lock(&self.devices).insert(name.into(), (Arc::clone(&volume), device.clone()));
-        let (kept, grown) = (Arc::clone(&volume), device.clone());
+        let kept = Arc::clone(&volume);
+        let grown = device.clone();
         spawn(move || kept.keep(&grown));
         Ok((volume, device))
     }
@@ -217,9 +216,12 @@ impl Volume {
                 None => {}
             }
             membership.session.iter_mut().for_each(|session| session.generation += 1);
-            let ((tell, told), nodes) = (mpsc::channel(), lock(&self.nodes).clone());
+            let (tell, told) = mpsc::channel();
+            let nodes = lock(&self.nodes).clone();
             for uri in nodes {
-                let (tell, name, membership) = (tell.clone(), self.name.clone(), *membership);
+                let tell = tell.clone();
+                let name = self.name.clone();
+                let membership = *membership;
                 let connect = move || {
                     Ok::<_, NbdError>((
                         uri.clone(),
@@ -255,9 +257,14 @@ impl Shown {
 
 impl fuser::Filesystem for Shown {
     fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
-        let ([atime, mtime, ctime, crtime], [uid, gid, rdev, flags]) = ([UNIX_EPOCH; 4], [0; 4]);
-        let (size, kind, perm, nlink, blksize, blocks) =
-            (self.0.size.load(SeqCst), FileType::RegularFile, 0o600, 1, 4096, 0);
+        let [atime, mtime, ctime, crtime] = [UNIX_EPOCH; 4];
+        let [uid, gid, rdev, flags] = [0; 4];
+        let size = self.0.size.load(SeqCst);
+        let kind = FileType::RegularFile;
+        let perm = 0o600;
+        let nlink = 1;
+        let blksize = 4096;
+        let blocks = 0;
         let all = FileAttr {
             ino,
             size,

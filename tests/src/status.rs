@@ -183,7 +183,8 @@ impl VolumeStatus {
     pub fn all_in_sync(&self) -> Result<()> {
         let primary = self.primary.as_deref().ok_or_else(|| anyhow!("{} has no primary", self.name))?;
         for replica in &self.replicas {
-            let (node, state) = (&replica.node, format!("{} in {}", replica.state, self.name));
+            let node = &replica.node;
+            let state = format!("{} in {}", replica.state, self.name);
             if !self.in_sync.contains(node) {
                 return Err(anyhow!("{node} is not in the in-sync set {:?} ({state})", self.in_sync));
             }

@@ -15,7 +15,8 @@ const POLL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_mi
 /// # Errors
 /// After `limit`, naming `what` and the last reason that `look` gave.
 pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result<T>) -> Result<T> {
-    let (deadline, mut pause) = (Instant::now() + limit, POLL.0);
+    let deadline = Instant::now() + limit;
+    let mut pause = POLL.0;
     loop {
         let reason = match look() {
             Ok(value) => return Ok(value),

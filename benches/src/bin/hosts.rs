@@ -45,7 +45,8 @@ fn beat(hosts: &mut [Remote]) -> Result<()> {
 
 /// The sorted times of moves away from a host that is connected and has written.
 fn move_grants(fleet: &Fleet) -> Result<Vec<Duration>> {
-    let (mut operator, mut times) = (Remote::connect(fleet, "n2", "operator")?, Vec::new());
+    let mut operator = Remote::connect(fleet, "n2", "operator")?;
+    let mut times = Vec::new();
     operator.must(json!({"op": "volume_grant", "volume": "db", "to": "h0"}))?;
     for at in 0..MOVES {
         let [from, to] = [at, at + 1].map(|at| format!("h{}", at % 2));
@@ -69,7 +70,8 @@ fn run(options: &Options) -> Result<()> {
     let leader = fleet.json("n1", "status")?["leader"].as_str().context("no leader")?.to_owned();
     let pid = fleet.running[&leader].pid();
     let percent = |work: &mut dyn FnMut() -> Result<()>| {
-        let (used, begun) = (cpu_time(pid)?, Instant::now());
+        let used = cpu_time(pid)?;
+        let begun = Instant::now();
         work()?;
         anyhow::Ok(100.0 * cpu_time(pid)?.saturating_sub(used).div_duration_f64(begun.elapsed()))
     };

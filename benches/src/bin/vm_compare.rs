@@ -54,7 +54,8 @@ fn parse(args: &[String]) -> Result<Options> {
             "--count" => options.count = true,
             "--picture" => options.picture = Some(value()?.into()),
             "--quick" => {
-                (options.time, options.rounds) = (Duration::from_millis(500), 1);
+                options.time = Duration::from_millis(500);
+                options.rounds = 1;
                 options.changed_mib = vec![8];
             }
             _ => bail!("unknown argument {arg}; {USAGE}"),

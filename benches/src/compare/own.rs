@@ -49,7 +49,8 @@ fn floor_binary() -> Result<&'static Path> {
 pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptions) -> Result<Subject> {
     let binary = floor_binary()?;
     let address = Address::new(name, dir, options.transport)?;
-    let (data, peer_data) = (dir.join(format!("{name}.data")), dir.join(format!("{name}.peer")));
+    let data = dir.join(format!("{name}.data"));
+    let peer_data = dir.join(format!("{name}.peer"));
     let mut server = Command::new(binary);
     server.arg("server").arg("--listen");
     if address.is_unix() {
@@ -194,7 +195,8 @@ fn subjects(
 ) -> Result<Vec<Subject>> {
     let status = cluster.status_of(PRIMARY)?;
     for volume in &status.volumes {
-        let (name, primary) = (&volume.name, &volume.primary);
+        let name = &volume.name;
+        let primary = &volume.primary;
         ensure!(primary.as_deref() == Some(PRIMARY), "{name} has primary {primary:?}");
     }
     let primary = cluster.node(PRIMARY)?;

@@ -82,7 +82,8 @@ fn qemu_nbd(name: &'static str, address: &Address, data: &Path, log: &Path) -> R
 
 /// It goes to the background by itself and names its pid in a file.
 fn nbd_server(name: &'static str, address: &Address, data: &Path, dir: &Path) -> Result<Subject> {
-    let (config, pid_file) = (dir.join("nbd-server.conf"), dir.join("nbd-server.pid"));
+    let config = dir.join("nbd-server.conf");
+    let pid_file = dir.join("nbd-server.pid");
     let mut text = format!("[generic]\nallowlist = true\nlistenaddr = 127.0.0.1\nport = {}\n", address.port);
     if address.is_unix() {
         text += &format!("unixsock = {}\n", address.socket.display());

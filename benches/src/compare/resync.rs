@@ -172,7 +172,8 @@ impl Pair {
             let found = events.iter().rev().find(|e| e["kind"] == kind);
             found.ok_or_else(|| anyhow!("{PRIMARY} has no event {kind}"))
         };
-        let (start, end) = (last("resync_started")?, last("resync_finished")?);
+        let start = last("resync_started")?;
+        let end = last("resync_finished")?;
         let at = |event: &serde_json::Value| event["time_ms"].as_u64().context("an event without a time");
         let moved = end["data"]["moved_bytes"].as_u64().context("an event without its bytes")?;
         let millis = at(end)?.checked_sub(at(start)?).context("the last resync has not ended")?;
@@ -250,8 +251,10 @@ impl Pair {
 
 fn print(options: &ResyncOptions, rounds: &[Round]) {
     let of = |value: fn(&Round) -> f64| middle(rounds.iter().map(value));
-    let (floor, idle) = (of(|r| r.floor), of(|r| r.idle));
-    let (place, budget) = (options.place.word(), options.budget);
+    let floor = of(|r| r.floor);
+    let idle = of(|r| r.idle);
+    let place = options.place.word();
+    let budget = options.budget;
     println!("\n{place}: medians of {} rounds, latency budget {budget:?}", rounds.len());
     println!("floor, 1 MiB sequential writes, 4 in flight {floor:9.1} MB/s");
     println!("resync, clients idle                        {idle:9.1} MB/s, {:.2} x floor", idle / floor);

@@ -105,7 +105,8 @@ impl PlaceResults {
     /// IOPS, median latency and CPU time of an operation, of one server by those of another.
     fn ratios(&self, job: usize, name: &str, base: &str) -> Option<[Option<f64>; 3]> {
         let cell = |name| self.median(job, self.servers.iter().position(|(known, _)| *known == name)?);
-        let (cell, base) = (cell(name)?, cell(base)?);
+        let base = cell(base)?;
+        let cell = cell(name)?;
         let of = |value: fn(&Cell) -> Option<f64>| ratio(value(&cell), value(&base));
         Some([of(|cell| Some(cell.iops)), of(|cell| Some(cell.p50_us)), of(|cell| cell.cpu_us)])
     }
@@ -154,7 +155,8 @@ pub(super) fn text(results: &PlaceResults) -> String {
             "\n{name:<20} {:>9} {:>7} {:>7} {:>8} {:>9} {:>7} {:>9} {:>8} {:>7} {:>7}",
             "IOPS", "x floor", "x peer", "MB/s", "p50 us", "x floor", "p99 us", "CPU us", "x floor", "spread"
         );
-        let (floor, peer) = (results.floor(job), results.best_peer(job));
+        let floor = results.floor(job);
+        let peer = results.best_peer(job);
         for (server, (name, _)) in results.servers.iter().enumerate() {
             let cell = results.median(job, server);
             let of = |value: fn(&Cell) -> f64| (cell.as_ref().map(value), floor.as_ref().map(value));
@@ -245,8 +247,10 @@ fn place_json(results: &PlaceResults) -> Value {
     for (job, name) in results.jobs.iter().enumerate() {
         for (server, (server_name, _)) in results.servers.iter().enumerate() {
             let runs = &results.runs[job][server];
-            let (iops, floor) = (results.median(job, server), results.floor(job));
-            let (iops, floor) = (iops.map(|cell| cell.iops), floor.map(|cell| cell.iops));
+            let iops = results.median(job, server);
+            let floor = results.floor(job);
+            let iops = iops.map(|cell| cell.iops);
+            let floor = floor.map(|cell| cell.iops);
             rows.push(json!({
                 "job": name,
                 "server": server_name,

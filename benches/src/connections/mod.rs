@@ -86,7 +86,9 @@ pub fn connections(options: &ConnectionsOptions) -> Result<()> {
 }
 
 fn heading(place: Place, options: &ConnectionsOptions) -> String {
-    let (rounds, seconds, mib) = (options.rounds, options.time.as_secs_f64(), options.size >> 20);
+    let rounds = options.rounds;
+    let seconds = options.time.as_secs_f64();
+    let mib = options.size >> 20;
     format!("{}: medians, rounds: {rounds}, {seconds} s each, volumes of {mib} MiB", place.word())
 }
 

@@ -27,7 +27,8 @@ fn places(offset: u64, len: u32) -> impl Iterator<Item = usize> {
 
 impl Duties {
     pub(super) fn new(size: u64) -> Self {
-        let (locked, intents) = (vec![0; PLACES as usize], vec![0; (size >> 26) as usize + 1]);
+        let locked = vec![0; PLACES as usize];
+        let intents = vec![0; (size >> 26) as usize + 1];
         Self { now: boot_time(), lease: Nanos(u64::MAX), locked, intents, latencies: Default::default() }
     }
 

@@ -106,7 +106,8 @@ impl Link {
             self.stage_end += len;
             return Ok(());
         };
-        let (mut at, end) = (self.stage_end, self.stage_end + self.sealed + len);
+        let mut at = self.stage_end;
+        let end = self.stage_end + self.sealed + len;
         while let Some(record) = records.open(&mut self.stage[self.stage_end..end], at - self.stage_end)? {
             self.stage_end += record.len;
             at += record.record_len;
@@ -262,7 +263,8 @@ impl Outgoing {
         self.heads.clear();
         self.pieces.clear();
         self.ends.clear();
-        (self.at, self.sent) = (0, 0);
+        self.at = 0;
+        self.sent = 0;
     }
 }
 

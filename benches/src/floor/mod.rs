@@ -126,7 +126,9 @@ impl Exports for Door {
     }
 
     fn admit(&self, _name: &str, _: ClientOrigin) -> Admitting {
-        let (tls, send, wake) = (self.tls, self.send.clone(), Arc::clone(&self.wake));
+        let tls = self.tls;
+        let send = self.send.clone();
+        let wake = Arc::clone(&self.wake);
         let hand_over = move |socket: OwnedFd| -> Result<()> {
             let channel = if tls { tls::secure(socket, Role::Client)? } else { socket.into() };
             send.send(channel).map_err(|_| anyhow!("the loop is gone"))?;

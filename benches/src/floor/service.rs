@@ -435,7 +435,8 @@ impl Service {
         }
         if let Some(peer) = self.peer.and_then(|peer| self.link(peer)) {
             let flags = if op.fua { proto::NBD_CMD_FLAG_FUA } else { 0 };
-            let (command, handle) = (proto::NBD_CMD_WRITE, u64::from(index));
+            let command = proto::NBD_CMD_WRITE;
+            let handle = u64::from(index);
             let header = RequestHeader { flags, command, handle, offset: op.offset, len: op.len };
             peer.out.push_head(&header.encode());
             peer.out.push_payload(address, op.len as usize);
@@ -503,7 +504,8 @@ impl Service {
         }
         if let Some(peer) = self.peer {
             self.flushes.parts += 1;
-            let (command, handle) = (proto::NBD_CMD_FLUSH, FLUSH_HANDLE);
+            let command = proto::NBD_CMD_FLUSH;
+            let handle = FLUSH_HANDLE;
             let header = RequestHeader { flags: 0, command, handle, offset: 0, len: 0 };
             if let Some(link) = self.link(peer) {
                 link.out.push_head(&header.encode());

@@ -132,7 +132,8 @@ impl Target {
     pub(super) fn fill(&self, area: Area) -> Result<()> {
         let job = Workload { pattern: Pattern::Sequential, ..WRITES };
         let mut options = self.options(job, 32, FILL_LIMIT);
-        (options.warm_up, options.count) = (Duration::ZERO, Some(Area::blocks()));
+        options.warm_up = Duration::ZERO;
+        options.count = Some(Area::blocks());
         area.apply(self.size, &mut options);
         run(&self.uri, &options).context("touch every block of the area once")?;
         Ok(())

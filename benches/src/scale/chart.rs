@@ -55,9 +55,10 @@ impl Axis {
             }
             Scale::Log(base) => {
                 let power = |value: f64| value.max(1e-9).log(f64::from(base));
-                let (first, last) = (power(least) + 1e-9, power(most) - 1e-9);
-                let (first, last) =
-                    (first.floor() as i32, (last.ceil() as i32).max(first.floor() as i32 + 1));
+                let first = power(least) + 1e-9;
+                let last = power(most) - 1e-9;
+                let last = (last.ceil() as i32).max(first.floor() as i32 + 1);
+                let first = first.floor() as i32;
                 (first..=last).map(|at| f64::from(base).powi(at)).collect()
             }
         }
@@ -65,7 +66,8 @@ impl Axis {
 
     /// How far along the axis a value is, from 0 to 1.
     fn part(self, ticks: &[f64], value: f64) -> f64 {
-        let (first, last) = (ticks[0], ticks[ticks.len() - 1]);
+        let first = ticks[0];
+        let last = ticks[ticks.len() - 1];
         match self.scale {
             Scale::Linear => value / last,
             Scale::Log(_) => (value.max(first) / first).ln() / (last / first).ln(),
@@ -139,7 +141,8 @@ impl Chart {
         if xs.is_empty() {
             return None;
         }
-        let (xs, ys) = (self.x.ticks(&xs), self.y.ticks(&ys));
+        let xs = self.x.ticks(&xs);
+        let ys = self.y.ticks(&ys);
         let height = self.height();
         let mut out = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
@@ -155,7 +158,8 @@ impl Chart {
     }
 
     fn draw_axes(&self, out: &mut String, xs: &[f64], ys: &[f64]) {
-        let (right, bottom) = (WIDTH - RIGHT, self.height() - BOTTOM);
+        let right = WIDTH - RIGHT;
+        let bottom = self.height() - BOTTOM;
         for value in ys {
             let y = self.at_y(ys, *value);
             line(out, (LEFT, y), (right, y));

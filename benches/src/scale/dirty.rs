@@ -83,7 +83,8 @@ fn exchange(bed: &mut Bed, runs: u64, report: &mut Report) -> Result<()> {
     wait_for("the second replica to leave and to join", SYNC_LIMIT, || {
         let status = bed.cluster.status_of(PRIMARY)?;
         let volume = status.volume(VOLUME)?;
-        let (members, epoch) = (&volume.in_sync, volume.epoch);
+        let members = &volume.in_sync;
+        let epoch = volume.epoch;
         ensure!(
             epoch > before && members.iter().any(|n| n == "n2"),
             "{members:?} at epoch {epoch}, was {before}"

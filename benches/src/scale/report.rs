@@ -68,7 +68,8 @@ impl Report {
             .map(|chart| {
                 let series: serde_json::Map<String, Value> =
                     chart.series.iter().map(|s| (s.name.clone(), json!(s.points))).collect();
-                let (x, y) = (axis(&chart.x), axis(&chart.y));
+                let x = axis(&chart.x);
+                let y = axis(&chart.y);
                 json!({"name": chart.name, "title": chart.title, "x": x, "y": y, "series": series})
             })
             .collect();

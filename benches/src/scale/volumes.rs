@@ -66,7 +66,8 @@ pub(super) fn start(options: &ScaleOptions) -> Result<Bed> {
 }
 
 fn at_count(count: usize, options: &ScaleOptions, charts: &mut Charts) -> Result<()> {
-    let (mut bed, x) = (start(options)?, count as f64);
+    let mut bed = start(options)?;
+    let x = count as f64;
     let mut took = |what: &str, begun: Instant| {
         let seconds = begun.elapsed().as_secs_f64();
         println!("{count} volumes {what}: {seconds:.2} s");
@@ -82,7 +83,8 @@ fn at_count(count: usize, options: &ScaleOptions, charts: &mut Charts) -> Result
         [("primary", PRIMARY.to_owned()), ("secondary", "n2".into()), ("witness", bed.cluster.witness()?)];
     let used =
         || nodes.iter().map(|(_, node)| cpu_time(bed.cluster.process(node)?)).collect::<Result<Vec<_>>>();
-    let (before, idle) = (used()?, if options.quick { IDLE / 5 } else { IDLE });
+    let before = used()?;
+    let idle = if options.quick { IDLE / 5 } else { IDLE };
     std::thread::sleep(idle);
     for ((role, node), (before, after)) in nodes.iter().zip(before.into_iter().zip(used()?)) {
         charts.idle.point(role, x, 100.0 * after.saturating_sub(before).div_duration_f64(idle));

@@ -52,7 +52,8 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
         }
         let rates: Vec<f64> = rates.into_iter().filter_map(median).collect();
         areas.iter().zip(&rates).for_each(|(area, rate)| chart.point(name, *area as f64, *rate));
-        let (first, last) = (rates.first().context("no area")?, rates.last().context("no area")?);
+        let first = rates.first().context("no area")?;
+        let last = rates.last().context("no area")?;
         report.number(&format!("{name}: the whole volume against {} MiB", AREA_MIN >> 20), last / first, "");
     }
     report.chart(chart);

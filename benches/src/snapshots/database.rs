@@ -22,7 +22,8 @@ pub(super) fn measure(bed: &Bed, seconds: u64) -> Result<()> {
     }
     let scratch = scratch_dir()?;
     std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
-    let (mut disk, root) = (Mount::attach(scratch.path(), &bed.uri.to_string())?, scratch.path().join("mnt"));
+    let mut disk = Mount::attach(scratch.path(), &bed.uri.to_string())?;
+    let root = scratch.path().join("mnt");
     disk.format()?;
     disk.mount(&root)?;
     Postgres::init(&root.join("pg"))?;

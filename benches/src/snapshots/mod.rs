@@ -54,7 +54,8 @@ fn writes(pattern: Pattern, len: u32, depth: usize) -> BenchOptions {
 
 /// Writes the first `len` bytes once.
 fn fill(uri: &NbdUri, len: u64) -> Result<BenchReport> {
-    let (count, time) = (Some(len / MIB), bench::TIME_MAX);
+    let count = Some(len / MIB);
+    let time = bench::TIME_MAX;
     Ok(bench::run(uri, &BenchOptions { count, time, ..writes(Pattern::Sequential, 1 << 20, 4) })?)
 }
 

@@ -42,7 +42,9 @@ impl Table {
 
     fn print(&mut self) {
         for ((job, column), figures) in &mut self.0 {
-            let (median, least, most) = (median(figures), figures[0], figures[figures.len() - 1]);
+            let median = median(figures);
+            let least = figures[0];
+            let most = figures[figures.len() - 1];
             println!("{:18} {column:22} {median:9.2}   ({least:.2} to {most:.2})", JOBS[*job].0);
         }
     }
@@ -60,7 +62,8 @@ fn rate(uri: &NbdUri, job: usize, area: Option<u64>, seed: u64, time: Duration) 
 /// Writes once to each MiB, because the first write to a region after an idle second costs more in every state.
 fn warm(bed: &Bed) -> Result<()> {
     let regions = bed.cluster.size() / MIB;
-    let (area, spread) = (Some(regions * 4096), Some(Spread { piece: 4096, distance: MIB }));
+    let area = Some(regions * 4096);
+    let spread = Some(Spread { piece: 4096, distance: MIB });
     let options =
         BenchOptions { area, spread, count: Some(regions), ..writes(Pattern::Sequential, 4096, 64) };
     Ok(bench::run(&bed.uri, &options).map(drop)?)
@@ -76,7 +79,8 @@ fn longest_wait(bed: &Bed, act: impl FnOnce() -> Result<()> + Send) -> Result<f6
     };
     write()?; // attaches the client
     std::thread::scope(|scope| {
-        let (typed, mut longest) = (scope.spawn(act), Duration::ZERO);
+        let typed = scope.spawn(act);
+        let mut longest = Duration::ZERO;
         while !typed.is_finished() {
             longest = longest.max(write()?);
         }
@@ -86,7 +90,8 @@ fn longest_wait(bed: &Bed, act: impl FnOnce() -> Result<()> + Send) -> Result<f6
 }
 
 pub(super) fn measure(bed: &Bed, options: &Options) -> Result<()> {
-    let (mut table, mut waits) = (Table::default(), BTreeMap::<_, Vec<f64>>::new());
+    let mut table = Table::default();
+    let mut waits = BTreeMap::<_, Vec<f64>>::new();
     let flush =
         || Ok(NbdClient::connect(&bed.uri, ClientOptions::default())?.call(Request::Flush).map(drop)?);
     let mut note_wait = |when, wait| waits.entry(when).or_default().push(wait);
@@ -138,8 +143,10 @@ pub(super) fn measure_qcow2(data: &Path, options: &Options) -> Result<()> {
         println!("no figures for qcow2: {reason}");
         return Ok(());
     }
-    let (scratch, mut table) = (scratch_dir()?, Table::default());
-    let (overlay, socket) = (scratch.path().join("overlay.qcow2"), scratch.path().join("nbd.sock"));
+    let scratch = scratch_dir()?;
+    let mut table = Table::default();
+    let overlay = scratch.path().join("overlay.qcow2");
+    let socket = scratch.path().join("nbd.sock");
     let uri: NbdUri = format!("nbd+unix:///?socket={}", socket.display()).parse()?;
     let served = |image: &Path, format: &str, job, seed| {
         let mut command = Command::new("qemu-nbd");

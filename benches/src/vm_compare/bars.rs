@@ -16,7 +16,8 @@ const COLOURS: [&str; 5] = ["#999999", "#d1495b", "#1b6ca8", "#5a9bcb", "#a3c6e2
 
 /// The picture, on a white ground.
 pub(super) fn svg(counts: &Counts) -> String {
-    let (mut body, mut y) = (String::new(), TOP);
+    let mut body = String::new();
+    let mut y = TOP;
     for (load, row) in &counts.loads {
         let most = row.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
         // Writing to a string does not fail.

@@ -40,7 +40,9 @@ impl Connections {
         for load in &LOADS {
             let rates = CONNECTIONS.map(|connections| self.0.get(&(load.name, connections)));
             let [Some(one), Some(several)] = rates else { continue };
-            let (unit, one, several) = (load.unit(), median(one), median(several));
+            let unit = load.unit();
+            let one = median(one);
+            let several = median(several);
             // Writing to a string does not fail.
             let _ =
                 writeln!(text, "| {}, {unit} | {one:.0} | {several:.0}, x {:.2} |", load.name, several / one);

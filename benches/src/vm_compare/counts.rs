@@ -80,7 +80,8 @@ impl Counts {
             };
             format!("| {load} | {} |\n", counts.iter().enumerate().map(cell).collect::<Vec<_>>().join(" | "))
         };
-        let (names, rule) = (self.systems.join(" | "), "---|".repeat(self.systems.len()));
+        let names = self.systems.join(" | ");
+        let rule = "---|".repeat(self.systems.len());
         let rows: String = self.loads.iter().map(row).collect();
         format!("| thousands of instructions | {names} |\n|---|{rule}\n{rows}")
     }

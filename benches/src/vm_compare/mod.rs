@@ -105,7 +105,8 @@ impl Guest {
         {
             bail!("a volume of {} MiB is too small; see --size", options.size_mib);
         }
-        let (size, with_own) = (options.size_mib << 20, (options.size_mib + DRBD_OWN_MIB) << 20);
+        let size = options.size_mib << 20;
+        let with_own = (options.size_mib + DRBD_OWN_MIB) << 20;
         let vm = Vm::new(if options.count {
             counts::machine(options)?
         } else {

@@ -112,7 +112,8 @@ impl Writer {
                     let until = now();
                     self.acked.push(Acked { from: before, until });
                     self.last[usize::try_from(block).unwrap_or_default()] = number;
-                    (before, number) = (until, number + 1);
+                    before = until;
+                    number = number + 1;
                 }
                 Err(error) => {
                     self.errors += 1;

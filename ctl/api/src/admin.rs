@@ -106,7 +106,8 @@ impl Admin {
     ) -> Result<Done, Refusal> {
         self.check_kept(request)?;
         let mut pause = STEP_INTERVAL.0;
-        let (mut first, mut reached) = (None, (None, None));
+        let mut first = None;
+        let mut reached = (None, None);
         loop {
             let done: Done = client::ask_as(&self.socket, request, timeout)?;
             if !done.again {

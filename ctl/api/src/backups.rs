@@ -163,7 +163,8 @@ impl TargetStatus {
     ) -> Self {
         let Target { holding, failed, interval_s, .. } = target;
         let dated = |time| DatedBackup { place: place.clone(), time, age_s: now.saturating_sub(time) };
-        let (last, failed) = (holding.times.last().copied(), failed.filter(|_| !is_suspended));
+        let last = holding.times.last().copied();
+        let failed = failed.filter(|_| !is_suspended);
         // A backup takes time, and timers are not exact, so it may be late by half the interval.
         let is_late = |(last, interval): (u64, u64)| {
             let lateness = (interval / 2).max(if plan.is_some() { LATENESS_MIN } else { 0 });

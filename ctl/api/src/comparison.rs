@@ -93,7 +93,9 @@ impl ComparisonView {
         let found =
             counts.iter().filter(|(len, _)| *len > 0).map(|(len, what)| format!("{} {what}", bytes(*len)));
         let found = Some(Vec::from_iter(found).join(", ")).filter(|found| !found.is_empty());
-        let (done, total, time) = (bytes(self.done_bytes), bytes(self.total_bytes), date(self.updated));
+        let done = bytes(self.done_bytes);
+        let total = bytes(self.total_bytes);
+        let time = date(self.updated);
         let how_far = match self.state {
             ComparisonState::Running => format!("running, at {done} of {total}"),
             ComparisonState::Stopped => format!("stopped at {done} of {total}"),

@@ -43,7 +43,8 @@ impl FromStr for Selector {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let (mut is_inside, mut is_value) = (false, false);
+        let mut is_inside = false;
+        let mut is_value = false;
         let ends_condition = |c: char| {
             is_value = c == '=' || is_value && c != ',';
             is_inside = c == '(' && !is_value || is_inside && c != ')';
@@ -149,14 +150,27 @@ impl VolumeFilter {
 
 /// True if `name` fits a pattern with `*` and `?`.
 fn fits(pattern: &str, name: &str) -> bool {
-    let (pattern, name) = (pattern.trim().as_bytes(), name.as_bytes());
+    let pattern = pattern.trim().as_bytes();
+    let name = name.as_bytes();
     // After a mismatch, only the last `*` has to take one more character.
-    let (mut p, mut n, mut star) = (0, 0, None);
+    let mut p = 0;
+    let mut n = 0;
+    let mut star = None;
     while let Some(next) = name.get(n) {
         match (pattern.get(p), star) {
-            (Some(b'*'), _) => (p, star) = (p + 1, Some((p + 1, n))),
-            (Some(wanted), _) if *wanted == b'?' || wanted == next => (p, n) = (p + 1, n + 1),
-            (_, Some((after, taken))) => (p, n, star) = (after, taken + 1, Some((after, taken + 1))),
+            (Some(b'*'), _) => {
+                p += 1;
+                star = Some((p, n));
+            }
+            (Some(wanted), _) if *wanted == b'?' || wanted == next => {
+                p = p + 1;
+                n = n + 1;
+            }
+            (_, Some((after, taken))) => {
+                p = after;
+                n = taken + 1;
+                star = Some((after, taken + 1));
+            }
             _ => return false,
         }
     }

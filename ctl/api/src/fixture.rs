@@ -39,18 +39,23 @@ pub fn cluster(volumes: usize) -> StatusView {
 pub fn fail_over(status: &mut StatusView) {
     status.nodes[0].reachable = false;
     for volume in &mut status.volumes {
-        (volume.primary, volume.in_sync, volume.degraded) = (Some("n2".into()), vec!["n2".into()], true);
-        (volume.replicas[0].state, volume.replicas[0].dirty_bytes) =
-            (ReplicaState::Disconnected, Some(5 << 20));
+        volume.primary = Some("n2".into());
+        volume.in_sync = vec!["n2".into()];
+        volume.degraded = true;
+        volume.replicas[0].state = ReplicaState::Disconnected;
+        volume.replicas[0].dirty_bytes = Some(5 << 20);
         volume.reign += 1;
     }
 }
 
 /// n2 has a quarter of its resync behind it.
 pub fn resync(volume: &mut VolumeView) {
-    (volume.in_sync, volume.degraded) = (vec!["n1".into()], true);
-    let (replica, mib) = (&mut volume.replicas[1], 1 << 20);
-    (replica.state, replica.dirty_bytes) = (ReplicaState::Resyncing, Some(3 * mib));
+    volume.in_sync = vec!["n1".into()];
+    volume.degraded = true;
+    let replica = &mut volume.replicas[1];
+    let mib = 1 << 20;
+    replica.state = ReplicaState::Resyncing;
+    replica.dirty_bytes = Some(3 * mib);
     replica.resync = Some(ResyncView {
         done_bytes: mib,
         total_bytes: 4 * mib,
@@ -61,7 +66,9 @@ pub fn resync(volume: &mut VolumeView) {
 }
 
 pub fn event(kind: &str, volume: Option<&str>, text: &str) -> EventRecord {
-    let (volume, kind, text) = (volume.map(Into::into), kind.to_owned().into(), text.into());
+    let volume = volume.map(Into::into);
+    let kind = kind.to_owned().into();
+    let text = text.into();
     EventRecord { seq: 1, time_ms: 0, node: "n2".into(), volume, kind, text, data: Map::new() }
 }
 
@@ -74,7 +81,9 @@ pub fn flawed() -> Summary {
 /// The points p0, p1 and so on of a volume of 1 GiB, made 100 s apart, in a room of 100 MiB.
 pub fn inventory(kinds: &[PointKind], used_bytes: u64) -> Inventory {
     let point = |(n, &kind): (u64, &PointKind)| {
-        let (id, name, origin) = (PointId(n.into()), format!("p{n}"), Origin::Manual);
+        let id = PointId(n.into());
+        let name = format!("p{n}");
+        let origin = Origin::Manual;
         let point =
             Point { id, name, time: n * 100, origin, group: 1, kind, size: 1 << 30, is_pinned: false };
         ListedPoint {

@@ -25,7 +25,8 @@ pub struct HostView {
 
 /// Such as "12 hosts, 1 silent"; `None` without hosts.
 pub fn count(hosts: &[HostView]) -> Option<String> {
-    let (all, silent) = (hosts.len(), hosts.iter().filter(|host| host.silent_s.is_some()).count());
+    let all = hosts.len();
+    let silent = hosts.iter().filter(|host| host.silent_s.is_some()).count();
     (all > 0).then(|| format!("{all} host{}, {silent} silent", if all == 1 { "" } else { "s" }))
 }
 

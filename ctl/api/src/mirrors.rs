@@ -364,7 +364,8 @@ impl MirrorView {
         );
         let rate = self.rate.map(|rate| format!(", at most {} a second", bytes(rate))).unwrap_or_default();
         let paused = if self.is_paused { "paused; otherwise " } else { "" };
-        let (every, late) = (span(self.every_s), span(self.alert_after_s));
+        let every = span(self.every_s);
+        let late = span(self.alert_after_s);
         let rows = [
             ("volumes", Some(self.volumes.join(", "))),
             ("follows", self.service.as_ref().map(|service| format!("service {service}"))),

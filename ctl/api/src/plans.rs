@@ -102,7 +102,8 @@ impl PlanSpec {
 
     /// How often it backs up, such as "1d at 02:00 UTC".
     pub fn rhythm(&self) -> String {
-        let (every, at) = (self.settings.interval(), self.settings.at_s);
+        let every = self.settings.interval();
+        let at = self.settings.at_s;
         let at = (at > 0 || every >= 86_400).then(|| format!(" at {} UTC", time_of_day(at)));
         exact_span(every) + &at.unwrap_or_default()
     }

@@ -82,7 +82,8 @@ fn request() -> impl Strategy<Value = Request> {
         any::<(String, String)>()
             .prop_map(|(volume, client)| Request::Detach(request::Detach { volume, client })),
         any::<(String, u64, Option<String>, Option<u64>)>().prop_map(|(volume, time, failure, due)| {
-            let (place, due_within) = (volume.clone(), due.map(std::time::Duration::from_secs));
+            let place = volume.clone();
+            let due_within = due.map(std::time::Duration::from_secs);
             Request::BackupRecord(request::BackupRecord { volume, time, place, failure, due_within })
         }),
         any::<u64>().prop_map(|ms| Request::SetLease(request::SetLease { ms })),

@@ -315,7 +315,8 @@ mod tests {
         assert!(!is_low(&inventory(&[PointKind::Bookmark], 99 * MIB), true, true));
         // The room holds the whole volume, so only a further snapshot can fill it.
         let mut whole = inventory(&[PointKind::Snapshot], 90 * MIB);
-        (whole.points[0].point.size, whole.points[0].kept_bytes) = (95 * MIB, 90 * MIB);
+        whole.points[0].point.size = 95 * MIB;
+        whole.points[0].kept_bytes = 90 * MIB;
         assert_eq!([false, true].map(|is_scheduled| is_low(&whole, false, is_scheduled)), [false, true]);
         assert_eq!(
             [false, true].map(|was_low| SnapshotStatus::of(0, None, was_low, None).is_low),
@@ -343,7 +344,9 @@ mod tests {
             (EntryKind::SnapshotSpaceChanged, "vol0", 300, None),
             (EntryKind::SnapshotEvicted, "vol0", 400, Some(600)),
         ] {
-            let (node, name, text) = (String::new(), Some(name.into()), String::new());
+            let node = String::new();
+            let name = Some(name.into());
+            let text = String::new();
             state.history.push(Entry { time_ms: time * 1000, kind, node, name, text });
             assert_eq!(of(&state, None, 1000).evicted_age_s, age, "{kind:?} at {time}");
         }

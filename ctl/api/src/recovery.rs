@@ -198,7 +198,8 @@ impl Answer {
             Some(age) => format!("proven {} ago", span(age)),
             None => "not proven".into(),
         };
-        let (name, age) = (&point.name, span(point.age_s));
+        let name = &point.name;
+        let age = span(point.age_s);
         let what = match point.kind {
             Keeper::Snapshot => format!("the snapshot {name}"),
             Keeper::Backup => format!("the backup in {name}"),
@@ -252,8 +253,8 @@ fn snapshots(volumes: &[&VolumeView]) -> Vec<RestorePoint> {
     // A verification reads the snapshot space, too.
     let verified =
         volumes.iter().map(|it| it.verify?.last.filter(|last| !last.found.remains()).map(|last| last.time));
-    let (verified, names) =
-        (verified.min().flatten(), Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(","));
+    let verified = verified.min().flatten();
+    let names = Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(",");
     let point = |&DatedPoint { ref name, time, age_s, .. }: &DatedPoint| RestorePoint {
         kind: Keeper::Snapshot,
         name: name.clone(),
@@ -272,8 +273,8 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
     let (Some(all), Some(last)) = (all.collect::<Option<Vec<_>>>(), &target.runs.last) else {
         return Vec::new();
     };
-    let (now, proven) =
-        (last.time.saturating_add(last.age_s), all.iter().map(|its| its.holding.proven).min().flatten());
+    let now = last.time.saturating_add(last.age_s);
+    let proven = all.iter().map(|its| its.holding.proven).min().flatten();
     let is_common =
         |time: &u64| all.iter().all(|its| its.holding.times.contains(time)) && !is_in_future(*time, now);
     let names = Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(",");

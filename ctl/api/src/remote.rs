@@ -52,14 +52,16 @@ impl<'a> Folder<'a> {
 
     /// Connects to a node that has a quorum, or else to any node that answers.
     pub(crate) fn connect(self) -> Result<Stream, Refusal> {
-        let (mut nodes, last) = (self.nodes()?, || LAST.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut nodes = self.nodes()?;
+        let last = || LAST.lock().unwrap_or_else(PoisonError::into_inner);
         let identity = Identity::from_dir(self.dir).map_err(Refusal::invalid)?;
         let preferred = last().get(self.dir).cloned();
         nodes.sort_by_key(|(name, _)| preferred.as_ref() != Some(name));
         let (tell, told) = mpsc::channel();
         // A try begins only when the loop below asks for another result.
         let tries = nodes.into_iter().filter_map(|(name, address)| {
-            let (tell, identity) = (tell.clone(), identity.clone());
+            let tell = tell.clone();
+            let identity = identity.clone();
             std::thread::spawn(move || tell.send(greet(&name, &address, &identity)).is_ok());
             told.recv_timeout(NEXT_DELAY).ok()
         });

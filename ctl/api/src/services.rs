@@ -267,7 +267,8 @@ impl ServiceView {
             author: None,
         };
         let name = format!("{}@{node}", self.name);
-        let (node, history) = (Some(node), vec![last]);
+        let node = Some(node);
+        let history = vec![last];
         Self { name, state, node, reason, author, history, paused: false, instances: None, ..self.clone() }
     }
 

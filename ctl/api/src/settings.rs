@@ -137,7 +137,8 @@ impl fmt::Display for SettingsView {
             resync_window_bytes,
             resync_latency_ms,
         } = *self;
-        let (window, regions) = (bytes(resync_window_bytes.into()), regions_text(intent_regions_max));
+        let window = bytes(resync_window_bytes.into());
+        let regions = regions_text(intent_regions_max);
         write!(
             f,
             "resync-latency {resync_latency_ms} ms, resync-window {window}, intent-regions {regions}, \

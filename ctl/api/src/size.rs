@@ -109,10 +109,12 @@ pub fn parse_size_up_to(text: &str, max: u32, what: &str) -> Result<u32, Refusal
 /// # Errors
 /// The text is no rate, or has a unit that people use for both bytes and bits.
 pub fn parse_rate(text: &str) -> Result<u64, Refusal> {
-    let (text, lower) = (text.trim(), text.trim().to_ascii_lowercase());
+    let lower = text.trim().to_ascii_lowercase();
+    let text = text.trim();
     // For `tc`, these are bytes.
     if let Some(unit) = ["mbps", "gbps", "KBPS", "MBPS", "GBPS"].iter().find(|unit| text.ends_with(*unit)) {
-        let (number, prefix) = (&text[..text.len() - unit.len()], unit[..1].to_ascii_uppercase());
+        let number = &text[..text.len() - unit.len()];
+        let prefix = unit[..1].to_ascii_uppercase();
         let both = format!("{number}{prefix}bit or {number}{prefix}B");
         return Err(Refusal::invalid(format!("{unit} may mean bits or bytes; write {both}")));
     }

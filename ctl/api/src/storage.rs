@@ -108,11 +108,13 @@ impl StorageView {
 
     /// Why writes to the replicas here could fail for lack of room; `None` if they cannot, as far as is known.
     pub fn shortage(&self) -> Option<String> {
-        let (label, room) = (self.label(), self.room?);
+        let label = self.label();
+        let room = self.room?;
         if let Some(percent) = room.metadata_percent.filter(|percent| *percent >= METADATA_PERCENT_MAX) {
             return Some(format!("the metadata of {label} is {percent}% full"));
         }
-        let (free, promised) = (bytes(room.free_bytes), bytes(room.promised_bytes));
+        let free = bytes(room.free_bytes);
+        let promised = bytes(room.promised_bytes);
         (room.unpromised() < 0)
             .then(|| format!("{label} has {free} free, and its volumes may grow by {promised}"))
     }

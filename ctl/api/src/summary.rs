@@ -21,7 +21,8 @@ pub(crate) fn volumes(
     let shown: BTreeMap<_, _> = status.volumes.iter().filter(|v| is_shown(v)).map(|v| (&v.name, v)).collect();
     let overview = Overview::of(status, &Loads::new());
     let volumes = || overview.volumes.iter().filter(|volume| shown.contains_key(&volume.name));
-    let (mut groups, mut places) = (Vec::<Vec<_>>::new(), BTreeMap::new());
+    let mut groups = Vec::<Vec<_>>::new();
+    let mut places = BTreeMap::new();
     for volume in volumes() {
         let at = *places.entry((volume.state, copies(volume))).or_insert(groups.len());
         groups.resize_with(groups.len().max(at + 1), Vec::new);

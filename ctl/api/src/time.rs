@@ -23,7 +23,8 @@ fn with_unit_up_to(text: &str, longest: Duration) -> Result<Option<Duration>, Re
     let read = |text: &str| humantime::parse_duration(&text.trim().to_lowercase()).ok();
     let time = read(text);
     if time.is_some() && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        let (minutes, months) = (text.trim().replace('M', "min"), text.trim().replace('M', "months"));
+        let minutes = text.trim().replace('M', "min");
+        let months = text.trim().replace('M', "months");
         if read(&months).is_none_or(|months| months <= longest) {
             return Err(Refusal::invalid(format!(
                 "M may mean minutes or months; write {minutes} or {months}"
@@ -83,7 +84,8 @@ pub fn exact_span(seconds: u64) -> String {
 
 fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, Refusal> {
     let whole = |time: Duration| {
-        let (time, unit) = (time.as_nanos(), unit.as_nanos());
+        let time = time.as_nanos();
+        let unit = unit.as_nanos();
         u64::try_from(time / unit).ok().filter(|_| time % unit == 0)
     };
     // A range without a real end is that of a timeout or an interval, which the cluster limits.
@@ -105,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_bare_number_has_the_unit_of_its_option() {
-        let (ms, s) = (millis(1..=200_000), seconds(1..=200));
+        let ms = millis(1..=200_000);
+        let s = seconds(1..=200);
         assert_eq!([ms("120"), s("120")], [Ok(120), Ok(120)]);
         for text in ["120s", "2m", "2MIN", "2 min", "1m 60s", "120000ms", " 120s "] {
             assert_eq!([ms(text), s(text)], [Ok(120_000), Ok(120)], "{text}");

@@ -108,7 +108,9 @@ fn number(text: &str, most: u16) -> Option<i64> {
 /// The start of a day such as `2026-03-01`.
 fn midnight(day: &str) -> Option<i64> {
     let [year, month, day] = Vec::from_iter(day.split(['-', '/']))[..] else { return None };
-    let (year, month, day) = (number(year, 9999)?, number(month, 12)?, number(day, 31)?);
+    let year = number(year, 9999)?;
+    let month = number(month, 12)?;
+    let day = number(day, 31)?;
     let time = humantime::parse_rfc3339(&format!("{year:04}-{month:02}-{day:02}T00:00:00Z")).ok()?;
     i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_secs()).ok()
 }

@@ -71,8 +71,8 @@ impl Plan {
         wish: Wish,
         has_bookmark: impl Fn(PointId) -> bool,
     ) -> Result<Self> {
-        let (stem, manifest) =
-            (format!("{}@{}", image.volume, dated_name(image.time)), directory.manifest().clone());
+        let stem = format!("{}@{}", image.volume, dated_name(image.time));
+        let manifest = directory.manifest().clone();
         image.file = format!("{stem}.qcow2");
         if !directory.is_free(&image.file) {
             image.file = format!("{stem}-{:08x}.qcow2", image.id.0 >> 96);
@@ -113,14 +113,16 @@ impl Plan {
 
     fn on(mut image: Image, below: Vec<(Image, Sums)>, why: Option<Obstacle>) -> Self {
         let base = below.last().map(|(base, _)| base);
-        (image.base, image.hash) =
-            (base.map(|base| base.file.clone()), base.map(|base| base.hash).unwrap_or_default());
+        image.base = base.map(|base| base.file.clone());
+        image.hash = base.map(|base| base.hash).unwrap_or_default();
         Self { image, below, why }
     }
 
     /// The data of the base within `bounds`. A file is asked only for the blocks that the files above it lack.
     pub(crate) fn data_below(&self, bounds: Range<u64>) -> Vec<Piece> {
-        let (mut pieces, mut open, mut still_open) = (Vec::new(), vec![bounds], Vec::new());
+        let mut pieces = Vec::new();
+        let mut open = vec![bounds];
+        let mut still_open = Vec::new();
         for (layer, (_, Sums { extents, .. })) in self.below.iter().enumerate().rev() {
             for Range { mut start, end } in open.drain(..) {
                 let from = &extents[extents.partition_point(|extent| extent.range.end <= start)..];

@@ -31,7 +31,8 @@ pub struct Findings {
 
 /// Checks all backups, and notes the result for later commands. Notes nothing if it cannot look at a file.
 pub fn check(directory: &Directory) -> Result<Findings> {
-    let (mut checker, images) = (Checker::new(directory), directory.manifest().needed());
+    let mut checker = Checker::new(directory);
+    let images = directory.manifest().needed();
     images.iter().try_for_each(|image| checker.add(image))?;
     // A file that a writer has pruned meanwhile looks like a lost one.
     directory.check_current()?;
@@ -51,7 +52,8 @@ pub fn check(directory: &Directory) -> Result<Findings> {
 /// Gives sums and a hash to the files of a chain that an earlier release has written, so that an increment can rest on
 /// it. Fails with [`Damage`] unless all its backups are intact.
 pub(crate) fn adopt(directory: &mut Directory, top: &Image) -> Result<()> {
-    let (mut checker, mut hashes) = (Checker::new(directory), BTreeMap::new());
+    let mut checker = Checker::new(directory);
+    let mut hashes = BTreeMap::new();
     checker.keeps_sums = true;
     for image in directory.manifest().chain(top) {
         checker.add(image)?;
@@ -68,7 +70,8 @@ pub(crate) fn adopt(directory: &mut Directory, top: &Image) -> Result<()> {
     directory.change(|manifest| {
         for image in &mut manifest.images {
             if let Some((length, hash)) = hashes.remove(&image.file) {
-                (image.file_bytes, image.file_hash) = (length, Some(hash));
+                image.file_bytes = length;
+                image.file_hash = Some(hash);
             }
         }
     })
@@ -157,8 +160,9 @@ impl<'d> Checker<'d> {
                 }
             }
             Err(Damage(why)) => {
-                (verdict.loss, verdict.damage, verdict.is_unopened) =
-                    (Some(Loss::unlocated(why.clone())), Some(why), true);
+                verdict.loss = Some(Loss::unlocated(why.clone()));
+                verdict.damage = Some(why);
+                verdict.is_unopened = true;
             }
         }
         self.verdicts.insert(&image.file, verdict);
@@ -167,7 +171,8 @@ impl<'d> Checker<'d> {
 
     /// The sums of a file, and its blocks that are known to be wrong.
     fn examine(&mut self, image: &'d Image, verdict: &mut Verdict) -> Result<(Rc<Sums>, Ranges)> {
-        let (directory, file) = (self.directory, &image.file);
+        let directory = self.directory;
+        let file = &image.file;
         let mut is_vouched = false;
         if let Some(hash) = image.file_hash {
             is_vouched = judged(directory.hash_file(file))?.is_ok_and(|found| found.1 == hash);
@@ -203,7 +208,8 @@ impl<'d> Checker<'d> {
         let content = self.contents.entry(&image.volume_id).or_default();
         let mut files = vec![image];
         if content.top != image.base {
-            (*content, files) = (Content::default(), self.directory.manifest().chain(image));
+            *content = Content::default();
+            files = self.directory.manifest().chain(image);
         }
         for file in files {
             let computed = self.computed.get(&*file.file).cloned();

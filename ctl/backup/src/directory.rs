@@ -177,7 +177,8 @@ impl Directory {
 
     /// By file: why the backup in it cannot be restored, as far as lengths and the marks of the last check tell.
     pub fn problems(&self) -> BTreeMap<&str, String> {
-        let (mut problems, mut short) = (BTreeMap::new(), BTreeMap::<&str, String>::new());
+        let mut problems = BTreeMap::new();
+        let mut short = BTreeMap::<&str, String>::new();
         let marks = names_in(&self.path, Mark::Damaged.ending());
         for image in &self.manifest.images {
             let below = || short.get(image.base.as_deref()?).cloned();
@@ -232,7 +233,8 @@ impl Directory {
     /// True if the file of an image was written after its sums, and after the last check.
     pub fn is_touched(&self) -> bool {
         let written = |name: &str| fs::metadata(self.path.join(name)).and_then(|file| file.modified()).ok();
-        let (checked, now) = (written(CHECKED), SystemTime::now());
+        let checked = written(CHECKED);
+        let now = SystemTime::now();
         self.manifest.needed().into_iter().any(|image| {
             let known = written(&sums(image)).map(|sums| sums.max(checked.unwrap_or(sums)));
             known.zip(written(&image.file)).is_some_and(|(known, file)| known < file && file <= now)
@@ -287,7 +289,8 @@ impl Directory {
     }
 
     fn replace(&self, name: &str, text: &str) -> Result<()> {
-        let (mut file, written) = (self.create(&partial(name))?, self.path.join(partial(name)));
+        let mut file = self.create(&partial(name))?;
+        let written = self.path.join(partial(name));
         let stable = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
         let renamed = stable.and_then(|()| fs::rename(&written, self.path.join(name)));
         renamed
@@ -387,7 +390,9 @@ impl Directory {
 
     /// The length of a file, and its hash.
     pub(crate) fn hash_file(&self, name: &str) -> Result<(u64, ContentHash)> {
-        let (mut file, mut hasher, mut buffer) = (self.open(name)?, blake3::Hasher::new(), vec![0; 1 << 20]);
+        let mut file = self.open(name)?;
+        let mut hasher = blake3::Hasher::new();
+        let mut buffer = vec![0; 1 << 20];
         let mut progress = ProgressLine::default();
         loop {
             go_on(&self.interrupt)?;
@@ -411,7 +416,8 @@ impl Directory {
 
     /// Fails if the file of `image` is missing or too short. qemu-img would read zeroes past the end.
     pub(crate) fn check_length(&self, image: &Image) -> Result<()> {
-        let (Image { file, file_bytes, .. }, length) = (image, self.length(image)?);
+        let Image { file, file_bytes, .. } = image;
+        let length = self.length(image)?;
         ensure!(
             length >= *file_bytes,
             Damage(format!("{file} is truncated: it has {length} of {file_bytes} bytes"))
@@ -480,7 +486,8 @@ pub(crate) fn take_lock(
     lock: fn(&File) -> Result<(), TryLockError>,
     interrupt: &Interrupt,
 ) -> Result<File> {
-    let (mut progress, dir) = (ProgressLine::default(), path.display());
+    let mut progress = ProgressLine::default();
+    let dir = path.display();
     while let Err(error) = lock(&file) {
         if let TryLockError::Error(error) = error {
             return Err(error).context(format!("cannot lock {dir}"));

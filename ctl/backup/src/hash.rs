@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn the_hash_depends_on_content_and_place_alone() {
-        let (a, b) = (&[1; 4096][..], &[2; 4096][..]);
+        let a = &[1; 4096][..];
+        let b = &[2; 4096][..];
         let whole = of(&[(0, &[a, &[0; 4096], b].concat())]);
         assert_eq!(whole, of(&[(8192, b), (0, a)]));
         assert_eq!(whole, of(&[(0, b), (8192, b), (0, b), (0, a)]));

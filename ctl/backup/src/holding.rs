@@ -24,7 +24,8 @@ impl<'d> Survey<'d> {
     /// Looks at the directory at the time `now`. `findings` are those of a check that has just ended, which a read-only
     /// directory does not remember.
     pub fn new(directory: &'d Directory, findings: Option<&'d Findings>, now: u64) -> Self {
-        let ((backups, mut problems), mut images) = (directory.listing(), BTreeMap::<_, Vec<_>>::new());
+        let (backups, mut problems) = directory.listing();
+        let mut images = BTreeMap::<_, Vec<_>>::new();
         if let Some(findings) = findings {
             problems = findings.losses.iter().map(|(file, loss)| (&**file, loss.why.clone())).collect();
         }
@@ -50,8 +51,8 @@ impl<'d> Survey<'d> {
 
     /// What the directory holds of the volume with this id.
     pub fn holding(&self, volume_id: &str) -> Holding {
-        let (all, manifest) =
-            (self.images.get(volume_id).map_or(&[][..], Vec::as_slice), self.directory.manifest());
+        let all = self.images.get(volume_id).map_or(&[][..], Vec::as_slice);
+        let manifest = self.directory.manifest();
         let whole = Vec::from_iter(all.iter().filter(|image| !self.problems.contains_key(&*image.file)));
         let chain = whole.last().map(|newest| manifest.chain(newest)).unwrap_or_default();
         let lost = all.iter().find_map(|image| self.problems.get(&*image.file));

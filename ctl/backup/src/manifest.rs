@@ -104,7 +104,8 @@ impl Image {
     /// The image of a snapshot that is still to be planned.
     pub fn new(volume: &str, volume_id: &str, id: PointId, time: u64, size: u64) -> Self {
         let (file, base, kept, expired, pinned, every_s, file_bytes, file_hash, hash) = Default::default();
-        let (volume, volume_id) = (volume.into(), volume_id.into());
+        let volume = volume.into();
+        let volume_id = volume_id.into();
         Self {
             file,
             base,
@@ -283,7 +284,8 @@ impl Manifest {
 
     /// The images that are kept, and those that they rest on, oldest first.
     pub(crate) fn needed(&self) -> Vec<&Image> {
-        let (mut needed, mut bases) = (Vec::new(), BTreeSet::new());
+        let mut needed = Vec::new();
+        let mut bases = BTreeSet::new();
         for image in self.images.iter().rev() {
             if image.kept || bases.contains(&image.file) {
                 bases.extend(&image.base);
@@ -373,7 +375,8 @@ mod tests {
     #[test]
     fn a_merge_that_an_earlier_release_has_not_recorded_is_noticed() {
         let cut_short = Manifest::parse(STORED.replacen("true", "false", 1).as_bytes()).unwrap();
-        let (mut before, mut after) = (cut_short.clone(), cut_short.clone());
+        let mut before = cut_short.clone();
+        let mut after = cut_short.clone();
         before.note_merges(|_| Some(9));
         after.note_merges(|file| (file == "db@b.qcow2").then_some(77));
         assert_eq!(before, cut_short);

@@ -61,8 +61,8 @@ fn pruned(directory: &Directory, scope: Scope<'_>, keep: &Retention, now: u64) -
             && backup.0.iter().all(|image| !problems.contains_key(&*image.file))
     });
     let kept = BTreeSet::from_iter([kept_of(&all), kept_of(&whole)].concat());
-    let (all, mut next) =
-        (BTreeSet::from_iter(all.into_iter().map(Backup::id)), directory.manifest().clone());
+    let all = BTreeSet::from_iter(all.into_iter().map(Backup::id));
+    let mut next = directory.manifest().clone();
     for image in next.images.iter_mut().filter(|image| all.contains(&image.id)) {
         image.kept = image.pinned || kept.contains(&image.id);
         image.expired = !image.kept;
@@ -73,8 +73,8 @@ fn pruned(directory: &Directory, scope: Scope<'_>, keep: &Retention, now: u64) -
 /// When a backup expires, the next newer backup of its volume has to prove that it is as good. Before its file is
 /// removed, all newer ones have to. The files that they share with it do not count. False if only a check can tell.
 fn has_intact_heirs(directory: &Directory, next: &Manifest) -> Result<bool> {
-    let (needed, mut unproven) =
-        (BTreeSet::from_iter(next.needed().into_iter().map(|image| &image.file)), BTreeMap::new());
+    let needed = BTreeSet::from_iter(next.needed().into_iter().map(|image| &image.file));
+    let mut unproven = BTreeMap::new();
     for (at, going) in next.images.iter().enumerate().filter(|(_, image)| image.expired) {
         let count = if needed.contains(&going.file) {
             directory.manifest().images[at].kept.into()
@@ -104,7 +104,8 @@ pub fn delete(directory: &mut Directory, ids: &[PointId]) -> Result<()> {
     let listed = BTreeSet::from_iter(directory.backups().into_iter().map(Backup::id));
     directory.change(|manifest| {
         for image in manifest.images.iter_mut().filter(|image| listed.contains(&image.id)) {
-            (image.kept, image.expired) = (!ids.contains(&image.id), false);
+            image.kept = !ids.contains(&image.id);
+            image.expired = false;
         }
     })?;
     delete_unneeded(directory)

@@ -51,7 +51,8 @@ fn command(program: &str, directory: &Directory, args: &[&str]) -> Command {
 
 /// Runs qemu-img, and returns what it has printed. `judged`: a file that is damaged if qemu-img refuses it.
 fn qemu_img(directory: &Directory, args: &[&str], judged: Option<&str>) -> Result<String> {
-    let (out, err) = (child::in_memory("")?, child::in_memory("")?);
+    let out = child::in_memory("")?;
+    let err = child::in_memory("")?;
     let mut command = command("qemu-img", directory, args);
     command.stdout(out.try_clone()?).stderr(err.try_clone()?);
     let watch = |_| go_on(directory.interrupt()).map_err(io::Error::other);
@@ -102,7 +103,8 @@ pub(crate) fn create(
     compresses: bool,
 ) -> Result<()> {
     let compression = if compresses { ",compression_type=zstd" } else { "" };
-    let (size, options) = (size.to_string(), format!("compat=1.1,cluster_size={cluster}{compression}"));
+    let size = size.to_string();
+    let options = format!("compat=1.1,cluster_size={cluster}{compression}");
     let backing = base.map_or_else(Vec::new, |base| vec!["-u", "-F", "qcow2", "-b", base]);
     let args = [&["create", "-q", "-f", "qcow2", "-o", &options][..], &backing, &[file, &size]].concat();
     qemu_img(directory, &args, None).map(drop)
@@ -148,7 +150,8 @@ pub(crate) fn extents(directory: &Directory, file: &str) -> Result<Vec<(Range<u6
     let mut command = command("qemu-img", directory, &args);
     let output = tool::capture(&mut command)?;
     let mut process = Process(command.stdout(Stdio::piped()).spawn().context("cannot start qemu-img")?);
-    let (mut extents, mut is_understood) = (Vec::<(Range<u64>, bool)>::new(), true);
+    let mut extents = Vec::<(Range<u64>, bool)>::new();
+    let mut is_understood = true;
     for line in BufReader::new(process.0.stdout.take().context("qemu-img has no output")?).lines() {
         go_on(directory.interrupt())?;
         let line = line?;
@@ -253,7 +256,8 @@ impl Served {
 
     /// Reads ranges of at most [`PIECE_BYTES_MAX`]; `None` for each that the file does not give.
     pub(crate) fn read(&mut self, ranges: &[Range<u64>]) -> Result<Vec<Option<Vec<u8>>>> {
-        let (mut read, mut places) = (vec![None; ranges.len()], BTreeMap::new());
+        let mut read = vec![None; ranges.len()];
+        let mut places = BTreeMap::new();
         let size = self.client.size();
         for (at, range) in ranges.iter().enumerate().filter(|(_, range)| range.end <= size) {
             let request = Request::Read { offset: range.start, len: u32::try_from(range.end - range.start)? };

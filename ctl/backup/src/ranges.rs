@@ -64,7 +64,8 @@ mod tests {
         fn the_gaps_are_the_bytes_that_no_range_has(ranges: Vec<(u8, u8)>, start: u8, end: u8) {
             let range = |(at, len): (u8, u8)| u64::from(at)..u64::from(at) + u64::from(len % 8);
             let ranges = Vec::from_iter(ranges.into_iter().map(range));
-            let (set, asked) = (Ranges::from_iter(ranges.clone()), u64::from(start)..u64::from(end));
+            let set = Ranges::from_iter(ranges.clone());
+            let asked = u64::from(start)..u64::from(end);
             prop_assert!(set.all().windows(2).all(|pair| pair[0].end < pair[1].start));
             let free = asked.clone().filter(|byte| !ranges.iter().any(|range| range.contains(byte)));
             prop_assert_eq!(Vec::from_iter(set.gaps(asked).flatten()), Vec::from_iter(free));

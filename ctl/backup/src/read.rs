@@ -42,7 +42,8 @@ impl Loss {
 
 impl std::fmt::Display for Loss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (all, why) = (self.blocks.all(), &self.why);
+        let all = self.blocks.all();
+        let why = &self.why;
         let named = all
             .iter()
             .take(NAMED_MAX)
@@ -83,7 +84,9 @@ pub struct ImageReader<'d> {
 impl<'d> ImageReader<'d> {
     /// Finds out where each block is.
     pub fn open(directory: &'d Directory, image: &'d Image) -> Result<Self> {
-        let (mut files, mut layers, mut unopened) = (Vec::new(), Layers::default(), None);
+        let mut files = Vec::new();
+        let mut layers = Layers::default();
+        let mut unopened = None;
         for file in directory.manifest().chain(image) {
             let sums = file.file_hash.map(|_| judged(directory.sums(file))).transpose()?.and_then(Result::ok);
             if let Some(sums) = &sums {
@@ -149,7 +152,9 @@ impl<'d> ImageReader<'d> {
         let zeroes = |range: Range<u64>| Run::Zeroes { offset: range.start, len: range.end - range.start };
         let data = Ranges::from_iter(self.data.iter().flatten().chain(self.skipped.all()).cloned());
         data.gaps(0..self.image.size).map(zeroes).try_for_each(&mut take)?;
-        let (mut hash, mut lost, mut why) = (ContentHash::default(), Vec::new(), None);
+        let mut hash = ContentHash::default();
+        let mut lost = Vec::new();
+        let mut why = None;
         for ((file, sums), ranges) in self.files.iter().zip(&self.data) {
             scan(self.directory, (&file.file, file), ranges.iter().cloned(), |piece, data| {
                 let wrong = compare(&piece, data.as_deref(), sums.as_ref(), &mut hash)?;
@@ -197,9 +202,11 @@ fn compare(
     hash: &mut ContentHash,
 ) -> Result<Vec<Range<u64>>> {
     let mut found = data.into_iter().flat_map(|data| ContentHash::of_blocks(piece.start, data));
-    let (mut known, mut wrong) = (sums.into_iter().flat_map(|sums| sums.hashes(piece.clone())), Vec::new());
+    let mut known = sums.into_iter().flat_map(|sums| sums.hashes(piece.clone()));
+    let mut wrong = Vec::new();
     for block in divided(piece.clone(), BLOCK) {
-        let (found, known) = (found.next(), known.next().map(judged).transpose()?.and_then(Result::ok));
+        let found = found.next();
+        let known = known.next().map(judged).transpose()?.and_then(Result::ok);
         *hash = *hash ^ known.or(found).unwrap_or_default();
         if found.is_none() || known.is_some_and(|known| Some(known) != found) {
             wrong.push(block);

@@ -38,7 +38,8 @@ pub(crate) fn scan(
     };
     let mut progress = Progress::new(format!("reading {}", image.file), image.size);
     while pieces.peek().is_some() {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(piece) = pieces.next_if(|_| bytes < BATCH_BYTES_MAX && batch.len() < BATCH_PIECES_MAX)
         {
             bytes += piece.end - piece.start;
@@ -86,7 +87,8 @@ pub(crate) fn add(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
 /// Computes the sums of what an image's file holds now, right or wrong, at the end of `into`. Also returns the blocks
 /// that cannot be read. Fails with [`Damage`](crate::Damage) if it is unknown which blocks the file has.
 pub(crate) fn compute_sums(directory: &Directory, image: &Image, into: Rc<File>) -> Result<(Sums, Ranges)> {
-    let (extents, mut unreadable) = (qemu::extents(directory, &image.file)?, Vec::new());
+    let extents = qemu::extents(directory, &image.file)?;
+    let mut unreadable = Vec::new();
     let mut sums = SumsWriter::new(into, image)?;
     let data = extents.iter().filter(|(_, is_data)| *is_data).map(|(range, _)| range.clone());
     let mut zeroes =

@@ -111,14 +111,16 @@ impl SumsWriter {
     }
 
     fn end_page(&mut self) -> io::Result<()> {
-        let (number, mut page) = ((self.records - 1) / PAGE_RECORDS, std::mem::take(&mut self.page));
+        let number = (self.records - 1) / PAGE_RECORDS;
+        let mut page = std::mem::take(&mut self.page);
         page.push(self.place.seal(number, &page));
         self.place.file.write_all_at(page.as_flattened(), self.place.start + number * PAGE)
     }
 
     /// Ends the file, and reads it back.
     pub(crate) fn finish(mut self) -> Result<Sums> {
-        let (hashes, extents) = (self.records, std::mem::take(&mut self.extents));
+        let hashes = self.records;
+        let extents = std::mem::take(&mut self.extents);
         for Extent { range, first } in &extents {
             self.push(encode([range.start, range.end - range.start, first.is_some().into(), 0]))?;
         }
@@ -154,7 +156,8 @@ impl Sums {
         let last = records.checked_sub(1).ok_or_else(|| damage.clone())?;
         let [magic @ .., hashes, extents] = decode(sums.record(last)?);
         ensure!(magic == MAGIC && hashes.checked_add(extents) == Some(last), damage);
-        let (mut at, mut first) = (0, 0);
+        let mut at = 0;
+        let mut first = 0;
         for number in hashes..last {
             let [start, len, is_data, _] = decode(sums.record(number)?);
             let end = start.saturating_add(len);
@@ -163,15 +166,17 @@ impl Sums {
                 damage
             );
             sums.extents.push(Extent { range: start..end, first: (is_data != 0).then_some(first) });
-            (at, first) = (end, if is_data == 0 { first } else { first + len / BLOCK });
+            at = end;
+            first = if is_data == 0 { first } else { first + len / BLOCK };
         }
         ensure!(first == hashes, damage);
         Ok(sums)
     }
 
     fn record(&self, number: u64) -> Result<Record> {
-        let (page, at, mut held) =
-            (number / PAGE_RECORDS, (number % PAGE_RECORDS) as usize, self.page.borrow_mut());
+        let page = number / PAGE_RECORDS;
+        let at = (number % PAGE_RECORDS) as usize;
+        let mut held = self.page.borrow_mut();
         if let Some((_, records)) = held.as_ref().filter(|(held, _)| *held == page) {
             return Ok(records[at]);
         }
@@ -238,7 +243,8 @@ mod tests {
     /// Directories hold such files, so the format must never change.
     #[test]
     fn the_format_is_fixed() {
-        let (file, mut bytes) = (tempfile::tempfile().unwrap(), [0; 5 * RECORD]);
+        let file = tempfile::tempfile().unwrap();
+        let mut bytes = [0; 5 * RECORD];
         let mut sums = writer(&file);
         sums.add_data(BLOCK, &[[7; 32].into()]).unwrap();
         sums.add_zeroes(2 * BLOCK..5 * BLOCK);
@@ -255,14 +261,16 @@ mod tests {
     proptest! {
         #[test]
         fn sums_read_back_and_any_damage_is_noticed(count in 0..300u64, at: u64, cuts: bool) {
-            let (file, hashes) = (tempfile::tempfile()?, Vec::from_iter((0..count).map(|n| [n as u8; 32].into())));
+            let file = tempfile::tempfile()?;
+            let hashes = Vec::from_iter((0..count).map(|n| [n as u8; 32].into()));
             let mut sums = writer(&file);
             for (number, part) in (0..).zip(hashes.chunks(50)) {
                 sums.add_data(number * 60 * BLOCK, part)?;
             }
             sums.finish().unwrap();
             prop_assert_eq!(hashes_of(&file).unwrap(), hashes);
-            let (at, mut byte) = (at % file.metadata()?.len(), [0]);
+            let at = at % file.metadata()?.len();
+            let mut byte = [0];
             file.read_exact_at(&mut byte, at)?;
             if cuts { file.set_len(at - at % 32)? } else { file.write_all_at(&[byte[0] ^ 1], at)? }
             prop_assert!(judged(hashes_of(&file)).unwrap().is_err());

@@ -98,9 +98,11 @@ fn write_image(
     source: &mut dyn Source,
     options: Options,
 ) -> Result<Written> {
-    let (image, path) = (&plan.image, directory.path().join(&plan.image.file));
+    let image = &plan.image;
+    let path = directory.path().join(&plan.image.file);
     let mut progress = Progress::new(format!("backing up {}", image.volume), image.size);
-    let (cluster, begun) = (choose_cluster(image, source)?, Instant::now());
+    let cluster = choose_cluster(image, source)?;
+    let begun = Instant::now();
     let unwritten = || format!("cannot write {}", path.display());
     let mut writer =
         ImageWriter::begin(directory, plan, cluster, options.compresses).with_context(unwritten)?;
@@ -166,7 +168,8 @@ struct ImageWriter<'d> {
 impl<'d> ImageWriter<'d> {
     /// Begins the file under a temporary name. qemu compresses only whole clusters, so the size is rounded up at first.
     fn begin(directory: &'d Directory, plan: Plan, cluster: u64, compresses: bool) -> Result<Self> {
-        let (image, file) = (&plan.image, partial(&plan.image.file));
+        let image = &plan.image;
+        let file = partial(&plan.image.file);
         directory.check_current()?;
         directory.create(&file)?;
         qemu::create(
@@ -183,7 +186,8 @@ impl<'d> ImageWriter<'d> {
     }
 
     fn write(&mut self, run: Run) -> Result<()> {
-        let (range, size) = (run.offset()..run.end(), self.plan.image.size);
+        let range = run.offset()..run.end();
+        let size = self.plan.image.size;
         let is_whole =
             range.start % self.cluster == 0 && (range.end % self.cluster == 0 || range.end == size);
         ensure!(
@@ -215,20 +219,25 @@ impl<'d> ImageWriter<'d> {
         let new = Vec::from_iter(ContentHash::of_blocks(offset, &data));
         let mut old = vec![ContentHash::default(); new.len()];
         for piece in self.plan.data_below(offset..offset + data.len() as u64) {
-            let (first, hashes) = (((piece.range.start - offset) / BLOCK) as usize, self.old_hashes(piece)?);
+            let first = ((piece.range.start - offset) / BLOCK) as usize;
+            let hashes = self.old_hashes(piece)?;
             old[first..first + hashes.len()].copy_from_slice(&hashes);
         }
         self.replace(&old, new.iter().copied());
-        let (cluster, blocks) = (self.cluster as usize, (self.cluster / BLOCK) as usize);
+        let cluster = self.cluster as usize;
+        let blocks = (self.cluster / BLOCK) as usize;
         data.resize(data.len().next_multiple_of(cluster), 0);
         // For each cluster: whether it has changed, and if so, whether it has data.
         let need = |(old, new): (&[_], &[_])| {
             (old != new).then(|| new.iter().any(|hash| *hash != ContentHash::default()))
         };
-        let (needs, mut at) = (Vec::from_iter(old.chunks(blocks).zip(new.chunks(blocks)).map(need)), 0);
+        let needs = Vec::from_iter(old.chunks(blocks).zip(new.chunks(blocks)).map(need));
+        let mut at = 0;
         for alike in needs.chunk_by(|one, next| one == next) {
-            let (start, end) = (at, at + alike.len());
-            let (offset, data) = (offset + (start * cluster) as u64, &data[start * cluster..end * cluster]);
+            let start = at;
+            let end = at + alike.len();
+            let offset = offset + (start * cluster) as u64;
+            let data = &data[start * cluster..end * cluster];
             match alike[0] {
                 Some(true) => {
                     self.served.write(Request::Write { offset, data, fua: false })?;
@@ -276,7 +285,8 @@ impl<'d> ImageWriter<'d> {
         }
         // The hash comes first, so that it is of no later content than the one that is proven.
         let proof = || -> Result<_> {
-            let (hashed, sums) = (directory.hash_file(&file)?, sums.finish()?);
+            let hashed = directory.hash_file(&file)?;
+            let sums = sums.finish()?;
             Ok(wrong_blocks(directory, (&file, &image), &sums)?.is_empty().then_some(hashed))
         };
         let (file_bytes, hash) =

@@ -314,7 +314,8 @@ mod tests {
     use super::*;
 
     fn write_certificates(dir: &Path) {
-        let (authority, key) = (Authority::new(Key::new().unwrap()).unwrap(), Key::new().unwrap());
+        let authority = Authority::new(Key::new().unwrap()).unwrap();
+        let key = Key::new().unwrap();
         let own =
             authority.issue(Subject::Node { id: NodeId(1), name: "n1", hosts: &[] }, &key, None).unwrap();
         fs::write(dir.join(blkrepl_tls::CA_CERT), authority.certificate().to_pem()).unwrap();

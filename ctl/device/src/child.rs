@@ -29,7 +29,8 @@ pub fn start(
     volume: &str,
     options: &[String],
 ) -> io::Result<(Child, impl Iterator<Item = Said> + use<>)> {
-    let ((output, input), announcement) = (io::pipe()?, announcement(volume));
+    let (output, input) = io::pipe()?;
+    let announcement = announcement(volume);
     let child = tool::tied(program)
         .args(["map", volume])
         .args(options)

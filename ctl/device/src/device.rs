@@ -109,7 +109,8 @@ impl Mapped {
 
     /// Describes what uses the device; `None` if no user is visible.
     pub(crate) fn user(&self) -> Option<String> {
-        let (sysfs, entry) = (self.id.sysfs(), Entry::of(self.id.index));
+        let sysfs = self.id.sysfs();
+        let entry = Entry::of(self.id.index);
         users::user_of(&sysfs).or_else(|| (sysfs == entry.dir).then(|| entry.built_on())?)
     }
 

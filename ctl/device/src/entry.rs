@@ -92,7 +92,8 @@ impl Entry {
     /// name, but never its `diskseq`.
     pub(crate) fn built_on(&self) -> Option<String> {
         fs::read_dir(self.dir.join("built_on")).ok()?.flatten().find_map(|kept| {
-            let (name, sysfs) = (kept.file_name(), Path::new("/sys/block").join(kept.file_name()));
+            let name = kept.file_name();
+            let sysfs = Path::new("/sys/block").join(kept.file_name());
             (fs::read(sysfs.join("diskseq")).ok()? == fs::read(kept.path()).ok()?).then_some(())?;
             // LVM can no longer read its volume group from a removed device.
             let hint = fs::read_to_string(sysfs.join("dm/name"))

@@ -99,7 +99,9 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         keeper.belongs_to(found.facts.tenure);
         keeper.note_encryption(found.encrypted);
         keeper.recorder.connected(&found.target, found.called.as_ref());
-        (keeper.at, keeper.called, keeper.held) = (Some(found.target), found.called, Some(found.connection));
+        keeper.at = Some(found.target);
+        keeper.called = found.called;
+        keeper.held = Some(found.connection);
         keeper
     }
 
@@ -283,7 +285,8 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         let connection = refuser::connection()?;
         self.front.replace(None, &connection)?;
         tracing::warn!("volume {}: requests fail until there is a primary", self.front.identity().volume);
-        (self.held, self.refusing) = (Some(connection), true);
+        self.held = Some(connection);
+        self.refusing = true;
         Ok(())
     }
 
@@ -309,8 +312,12 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         tracing::info!("volume {} is reconnected to {target}", self.front.identity().volume);
         self.note_encryption(encrypted);
         self.recorder.connected(&target, called.as_ref());
-        (self.at, self.called, self.held) = (Some(target), called, Some(connection));
-        (self.contradicted, self.preferred_answers, self.refusing) = (0, 0, false);
+        self.at = Some(target);
+        self.called = called;
+        self.held = Some(connection);
+        self.contradicted = 0;
+        self.preferred_answers = 0;
+        self.refusing = false;
         self.stall.begin_again();
         Ok(())
     }

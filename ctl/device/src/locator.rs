@@ -76,8 +76,11 @@ impl PrimarySearch {
         if !self.asked.insert(target.to_string()) {
             return;
         }
-        let (answer, session) = (self.answer.clone(), self.session);
-        let (access, asked, volume) = (access.clone(), target.clone(), volume.to_owned());
+        let answer = self.answer.clone();
+        let session = self.session;
+        let access = access.clone();
+        let asked = target.clone();
+        let volume = volume.to_owned();
         let attempt = move || {
             let found = access.link(&asked, &volume, session, tenure, Locator::options());
             // The receiver is gone if another node was found first.
@@ -127,8 +130,12 @@ impl Locator {
     /// Creates the locator of a volume. `seeds`: the NBD addresses to ask first, in the order of preference. A unix
     /// socket among them belongs to a node on this machine.
     pub(crate) fn new(volume: &str, session: u128, seeds: Vec<ServerAddress>) -> Self {
-        let (volume, access) = (volume.to_owned(), NbdAccess::default());
-        let (search, opinion, sign, size) = (None, None, None, None);
+        let volume = volume.to_owned();
+        let access = NbdAccess::default();
+        let search = None;
+        let opinion = None;
+        let sign = None;
+        let size = None;
         Self {
             volume,
             session,
@@ -289,7 +296,8 @@ impl Locator {
         query: fn(&NbdAccess, &ServerAddress, &str) -> T,
     ) -> Option<mpsc::Receiver<T>> {
         let (tell, told) = mpsc::channel();
-        let (access, volume) = (self.access.clone(), self.volume.clone());
+        let access = self.access.clone();
+        let volume = self.volume.clone();
         let ask = move || {
             // The receiver is gone if the keeper has ended.
             let _unheard = tell.send(query(&access, &asked, &volume));
@@ -398,7 +406,8 @@ mod tests {
                 count.send(())
             })
         });
-        let (mut asked, mut generations) = (0, BTreeSet::new());
+        let mut asked = 0;
+        let mut generations = BTreeSet::new();
         while asked < 3 {
             assert!(locator.find().is_err());
             asked += counted.try_iter().count();

@@ -121,7 +121,8 @@ fn existing(args: &MapArgs) -> Result<Option<Mapped>> {
 
 /// Checks that an existing device matches the requested device number and block size, where these were given.
 fn fits(args: &MapArgs, mapped: &Mapped) -> Result<()> {
-    let (volume, node) = (&args.volume, mapped.node());
+    let volume = &args.volume;
+    let node = mapped.node();
     if args.device.is_some_and(|wanted| wanted != mapped.id)
         || args.via.is_some_and(|via| via != mapped.id.via)
     {
@@ -289,7 +290,8 @@ pub(crate) fn attach(
         if wanted == session {
             return Ok(Some((session, locator, found)));
         }
-        (session, _before) = (wanted, Some(found));
+        session = wanted;
+        _before = Some(found);
     }
 }
 
@@ -331,7 +333,8 @@ fn hopeless(refusals: &Refusals) -> Option<String> {
 }
 
 fn parameters(args: &MapArgs, session: u128, found: &PrimaryConnection) -> Result<DeviceParameters> {
-    let (target, facts) = (&found.target, &found.facts);
+    let target = &found.target;
+    let facts = &found.facts;
     let block_size = args.block_size.unwrap_or(BLOCK_SIZE);
     let lineage = facts.lineage.with_context(|| {
         format!("{target} does not report the lineage of the volume; is it a blkrepl node?")

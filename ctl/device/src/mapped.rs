@@ -44,7 +44,8 @@ pub struct MappedView {
 /// # Errors
 /// sysfs cannot be read.
 pub fn mapped() -> Result<Vec<MappedView>> {
-    let (dir, mounts) = (Path::new(RUN_DIR), Mounts::new(mounts::everywhere));
+    let dir = Path::new(RUN_DIR);
+    let mounts = Mounts::new(mounts::everywhere);
     let view = |mapped: Mapped| MappedView {
         record: record_of(&mapped, &mounts),
         device: mapped.node(),

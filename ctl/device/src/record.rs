@@ -106,7 +106,8 @@ impl Recorder {
     /// # Errors
     /// Another keeper runs, or the lock cannot be made.
     pub(crate) fn locked(dir: &Path, volume: &str) -> anyhow::Result<Self> {
-        let (lock, record) = (lock::lock(dir, volume)?, read(dir, volume).unwrap_or_default());
+        let lock = lock::lock(dir, volume)?;
+        let record = read(dir, volume).unwrap_or_default();
         Ok(Self { file: file_of(dir, volume), record, ready: false, failed: false, lock })
     }
 
@@ -129,7 +130,8 @@ impl Recorder {
         self.record.primary = Some(target.to_string());
         self.record.called = called.map(ServerAddress::to_string);
         self.record.since = now.as_secs();
-        (self.record.waiting, self.record.outdated) = (None, false);
+        self.record.waiting = None;
+        self.record.outdated = false;
         self.write();
         self.notify(&format!("STATUS=connected to {target}"));
     }
@@ -145,12 +147,14 @@ impl Recorder {
     /// Sets the folder of `--tls-certificates`. It is saved with the next write of the record.
     pub(crate) fn has_certificates(&mut self, folder: Option<&Path>) {
         self.record.tls_certificates = folder.map(|folder| folder.display().to_string());
-        (self.record.warning, self.record.outgrown) = (None, false);
+        self.record.warning = None;
+        self.record.outgrown = false;
     }
 
     /// Sets whether the connection passed to the next call of `connected` is encrypted.
     pub(crate) fn encrypts(&mut self, by: Option<Encryptor>) {
-        (self.record.encrypted, self.record.relayed) = (by.is_some(), by == Some(Encryptor::Keeper));
+        self.record.encrypted = by.is_some();
+        self.record.relayed = by == Some(Encryptor::Keeper);
     }
 
     /// Sets the route of the connection passed to the next call of `connected`.
@@ -187,13 +191,16 @@ impl Recorder {
 
     /// Records that the keeper is searching for the primary.
     pub(crate) fn searching(&mut self) {
-        (self.record.primary, self.record.called, self.record.route) = (None, None, None);
+        self.record.primary = None;
+        self.record.called = None;
+        self.record.route = None;
         self.write();
     }
 
     /// Records why the keeper finds no primary, and reports that to systemd.
     pub(crate) fn waiting(&mut self, reason: &str, outdated: bool) {
-        (self.record.waiting, self.record.outdated) = (Some(reason.to_owned()), outdated);
+        self.record.waiting = Some(reason.to_owned());
+        self.record.outdated = outdated;
         self.write();
         // A systemd status must be a single line.
         self.notify(&format!("STATUS=waiting for the primary: {}", reason.replace('\n', " ")));
@@ -343,7 +350,8 @@ mod tests {
 
     #[test]
     fn a_record_outlasts_a_lost_directory_and_one_that_takes_no_new_file() {
-        let (run, volume) = (tempfile::tempdir().unwrap(), "vol0");
+        let run = tempfile::tempdir().unwrap();
+        let volume = "vol0";
         let dir = run.path().join("map");
         let mut recorder = Recorder::locked(&dir, volume).unwrap();
         recorder.waiting("a long reason", true);

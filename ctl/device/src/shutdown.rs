@@ -188,7 +188,9 @@ pub fn is_under_way_on_host(timeout: Duration) -> bool {
 /// The output of a command that runs `systemctl`; empty without one. A question that fails is repeated: while
 /// many units stop, systemd may miss the 25 s that `systemctl` gives it.
 fn ask_systemd(program: &str, args: &[&str], timeout: Duration) -> String {
-    let (args, begun, mut out) = (Vec::from_iter(args.iter().map(OsStr::new)), Instant::now(), String::new());
+    let args = Vec::from_iter(args.iter().map(OsStr::new));
+    let begun = Instant::now();
+    let mut out = String::new();
     for _ in 0..QUESTIONS_MAX {
         match child::ask(program, &args, timeout.saturating_sub(begun.elapsed())) {
             Ok(said) if said.err.is_empty() || said.status.code() == Some(child::NOT_FOUND) => {
@@ -382,7 +384,8 @@ mod tests {
         }
 
         fn users(&mut self) -> BTreeMap<u32, String> {
-            let (now, ends) = (self.now, &self.ends);
+            let now = self.now;
+            let ends = &self.ends;
             let still = self.users.keys().filter(|pid| ends.get(pid).is_none_or(|end| *end > now));
             still.map(|pid| (*pid, "program".to_owned())).collect()
         }

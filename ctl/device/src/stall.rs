@@ -27,7 +27,8 @@ impl StallDetector {
     /// Resets the count of unanswered probes for a new connection. The threshold `enough`, which doubles with each
     /// connection dropped as stuck, is not reset: the old connection may only have been slow.
     pub(crate) fn begin_again(&mut self) {
-        (self.seen, self.silent) = (None, 0);
+        self.seen = None;
+        self.silent = 0;
     }
 
     /// Records the device's counters. True if requests are in flight and none has completed since the last call.
@@ -36,7 +37,8 @@ impl StallDetector {
         let (Some(now), Some(before)) = (now, before) else { return false };
         let still = now.in_flight > 0 && now.done == before.done;
         if !still {
-            (self.silent, self.enough) = (0, UNANSWERED_PROBES_MAX.0);
+            self.silent = 0;
+            self.enough = UNANSWERED_PROBES_MAX.0;
         }
         still
     }

@@ -42,7 +42,8 @@ pub(crate) fn set_aside(path: &Path) -> io::Result<()> {
 
 /// Fails if a file has kept the kernel from making the node of a device. The map unit may not make nodes.
 pub(crate) fn check_node(id: DeviceId) -> Result<()> {
-    let (node, number) = (id.node(), fs::read_to_string(id.sysfs().join("dev")).unwrap_or_default());
+    let node = id.node();
+    let number = fs::read_to_string(id.sysfs().join("dev")).unwrap_or_default();
     ensure!(
         !is_stray(&node),
         "{}. Move it away, and type `mknod -m 660 /dev/{id} b {}`",

@@ -42,7 +42,8 @@ impl Sign {
 
 /// Looks at all devices once.
 pub fn signs() -> Vec<Sign> {
-    let (mounts, lacks_keeper) = (Mounts::new(blkrepl_host::mounts::everywhere), keeper_check());
+    let mounts = Mounts::new(blkrepl_host::mounts::everywhere);
+    let lacks_keeper = keeper_check();
     let all = device::all().unwrap_or_default();
     let live = all.iter().filter(|it| !record::has_ended(Path::new(RUN_DIR), &it.identity));
     let signs = live.flat_map(|it| signs_of(it, &mounts, lacks_keeper(&it.identity.volume)));
@@ -75,7 +76,8 @@ fn keeper_check() -> impl Fn(&str) -> bool {
 }
 
 fn signs_of(mapped: &Mapped, mounts: &Mounts, lacks_keeper: bool) -> Vec<Sign> {
-    let (record, volume) = (record_of(mapped, mounts), &mapped.identity.volume);
+    let record = record_of(mapped, mounts);
+    let volume = &mapped.identity.volume;
     let lineage = (!record.outdated && !device::is_snapshot(volume)).then_some(mapped.identity.lineage);
     let sign =
         |kind, what: &str, advice| Sign { lineage, ..Sign::new(mapped.id, volume, kind, what, advice) };
@@ -131,7 +133,8 @@ mod tests {
 
     #[test]
     fn a_sign_lasts_while_every_look_finds_it_without_progress() {
-        let (mut ages, mut now) = (SignAges::default(), Instant::now());
+        let mut ages = SignAges::default();
+        let mut now = Instant::now();
         let looks = [Some(1), Some(2), Some(3), Some(3), Some(3), None, Some(3)];
         let found = looks.map(|stands_at| {
             now += LASTING_MIN / 2;

@@ -103,7 +103,8 @@ pub fn claim(mapped: &Mapped) -> Result<Claim> {
 
 /// Disconnects a device, and removes its keeper's record.
 pub fn end(mapped: &Mapped) -> Result<()> {
-    let (dir, identity) = (Path::new(RUN_DIR), &mapped.identity);
+    let dir = Path::new(RUN_DIR);
+    let identity = &mapped.identity;
     // Record the end before disconnecting, so that no keeper reconnects the device meanwhile.
     record::note_end(dir, identity)?;
     if let Err(error) = disconnect(mapped) {

@@ -72,7 +72,8 @@ pub enum IfTaken {
 /// # Errors
 /// The file system seems not to be mounted, or cannot be written.
 pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String> {
-    let (mark, shown) = (format!("{}{:016x}", owner(cluster), random_id()? as u64), dir.display());
+    let mark = format!("{}{:016x}", owner(cluster), random_id()? as u64);
+    let shown = dir.display();
     let found = read(dir)?;
     boot_mounts::check_mounted(dir)?;
     match found {

@@ -49,8 +49,8 @@ pub fn check_mounted(dir: &Path) -> io::Result<()> {
         path.ancestors()
             .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
     };
-    let (dir, table) =
-        (real(dir).unwrap_or_else(|| dir.into()), system_text::read("/etc/fstab").unwrap_or_default());
+    let dir = real(dir).unwrap_or_else(|| dir.into());
+    let table = system_text::read("/etc/fstab").unwrap_or_default();
     let mounted = Vec::from_iter(blkrepl_host::mounts::own().into_iter().map(|mount| mount.at));
     unmounted_in(&table, &dir, &mounted).map_or(Ok(()), |at| {
         Err(io::Error::other(format!(

@@ -158,7 +158,8 @@ pub fn check_free(place: &Place, neighbours: &Neighbours) -> Result<(), FilesErr
     {
         return belongs(&paths.data, &name);
     }
-    let (data, meta) = (Sought::new(&paths.data), Sought::new(&paths.meta));
+    let data = Sought::new(&paths.data);
+    let meta = Sought::new(&paths.meta);
     // The usual path of a store ends in `.store`, and takes a system call to work out.
     let may_be_store = data.exists() || paths.data.extension().is_some_and(|ending| ending == "store");
     // A file that exists may have any other path, too.
@@ -342,7 +343,8 @@ fn look_for_room(
 /// The disk space in bytes that new metadata needs from the start.
 fn metadata_len(geometry: &Geometry, others: usize) -> u64 {
     let layout = Layout::new(geometry);
-    let (intent, dirty) = (layout.area(Area::Intent), layout.area(Area::Dirty(ReplicaSlot(0))));
+    let intent = layout.area(Area::Intent);
+    let dirty = layout.area(Area::Dirty(ReplicaSlot(0)));
     intent.offset() + intent.byte_len() + dirty.byte_len() * others as u64
 }
 

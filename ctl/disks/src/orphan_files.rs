@@ -72,7 +72,8 @@ pub fn next_step(
     state: &ClusterState,
 ) -> Option<(String, Option<VolumeId>)> {
     let (found, maker) = unborn(place, cluster, me.node, state)?;
-    let (data, meta) = (&place.paths().data, place.paths().meta.display());
+    let data = &place.paths().data;
+    let meta = place.paths().meta.display();
     if place.was_given_to(found.volume) || (data.is_file() && !blkrepl_storage::holds_nothing(data)) {
         return None;
     }
@@ -213,7 +214,8 @@ mod tests {
     #[test]
     fn the_files_of_a_deleted_volume_are_cleared_once_they_can_be_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (place, aside) = (place(dir.path()), dir.path().join("aside"));
+        let place = place(dir.path());
+        let aside = dir.path().join("aside");
         create_first(&place, &new_volume(), CLUSTER, run(1), 0).unwrap();
         let clear = || files::clear(&place, new_volume().id, &Neighbours::default());
         for file in [&place.paths().meta, &place.paths().data] {

@@ -52,7 +52,8 @@ impl Place {
         let is_other = |given: &PathBuf| configured.is_some_and(|data| !is_same(data, given));
         let contradicted = given.clone().filter(is_other);
         let mut place = Self::at(config, home, given.as_deref().filter(|_| configured.is_none()));
-        (place.is_given, place.contradicted) = (given.is_some() && contradicted.is_none(), contradicted);
+        place.is_given = given.is_some() && contradicted.is_none();
+        place.contradicted = contradicted;
         place
     }
 
@@ -142,7 +143,9 @@ impl Place {
     /// Fails if node.toml names another disk than the operator did when the volume was created.
     pub(crate) fn check_agreed(&self) -> Result<(), FilesError> {
         let Some(given) = &self.contradicted else { return Ok(()) };
-        let (name, home, data) = (&self.name, &self.home, self.paths.data.display());
+        let name = &self.name;
+        let home = &self.home;
+        let data = self.paths.data.display();
         Err(FilesError::Unfit(format!(
             "node.toml puts {name} on {data}, but it was created on {}, as {} says. Remove `data` of [volume.{home}] \
              from node.toml and restart the node. To have everything copied to {data} instead, name that disk by a \

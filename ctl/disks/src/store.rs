@@ -51,7 +51,8 @@ impl StoreRoom {
     /// The room on storage that others use too. `available`: the free bytes, and those that the store has.
     /// `promised`: what sparse replicas may still take.
     pub(crate) fn shared(path: PathBuf, available: u64, promised: u64, advice: String) -> Self {
-        let (most, spare) = (size_within(available), size_within(available.saturating_sub(promised)));
+        let most = size_within(available);
+        let spare = size_within(available.saturating_sub(promised));
         // Volumes are often larger than their disk, and must get some snapshot space all the same.
         let modest = (spare / 2).max(most / 10) / STORE_UNIT * STORE_UNIT;
         Self { path, most, spare, modest, advice, remark: None }
@@ -65,7 +66,9 @@ impl StoreRoom {
         if size <= self.most {
             return Ok(());
         }
-        let (path, most, size) = (self.path.display(), bytes(self.most), bytes(size));
+        let path = self.path.display();
+        let most = bytes(self.most);
+        let size = bytes(size);
         Err(FilesError::Pool(format!(
             "there is room for {most} of snapshot space in {path}, not for {size}; {}",
             self.advice
@@ -149,12 +152,14 @@ impl StoreLocation {
         if self.on_lvm().is_some() {
             return Ok(());
         }
-        let (path, home) = (self.path(), &self.place.home);
+        let path = self.path();
+        let home = &self.place.home;
         let other_place = format!("name another place as `store` under [volume.{home}] in node.toml");
         if self.place.has_store_at(&path) {
             return Ok(());
         }
-        let (sought, neighbours) = (Sought::new(&path), self.neighbours.all());
+        let sought = Sought::new(&path);
+        let neighbours = self.neighbours.all();
         let has = |place: &Place| sought.is(&place.paths.data) || sought.is(&place.paths.meta);
         let uses = |place: &&Place| {
             has(place) || sought.is(&place.store_path()) || (sought.exists() && place.has_store_at(&path))
@@ -259,7 +264,8 @@ mod tests {
     #[test]
     fn a_store_lies_with_its_replica_unless_node_toml_names_a_place() {
         let path = |sections: &str, site: Option<Site>| {
-            let (config, volume) = (config(Path::new("/n1"), sections), VolumeId(7 << 96));
+            let config = config(Path::new("/n1"), sections);
+            let volume = VolumeId(7 << 96);
             let sited = site.map(|site| SitedReplica { volume, node: NodeId(1), home: "db".into(), site });
             let used = sited.as_ref().filter(|sited| sited.overruled_by(&config).is_none());
             let place = used.map_or_else(|| Place::of(&config, "db", volume), |sited| sited.place(&config));
@@ -281,8 +287,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), "[volume.db]\nstore = 'named'\n[volume.wal]\nstore = 'db.data'");
         let place = |home: &str| Place::of(&config, home, VolumeId(7));
-        let (store, named) =
-            (StoreLocation::new(place("db"), None, Neighbours::default()), dir.path().join("named"));
+        let store = StoreLocation::new(place("db"), None, Neighbours::default());
+        let named = dir.path().join("named");
         store.provide(MIB).unwrap();
         fs::write(&named, "precious").unwrap();
         assert!(store.provide(MIB).unwrap_err().to_string().contains("may hold data"));

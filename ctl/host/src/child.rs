@@ -38,7 +38,8 @@ pub struct ChildOutput {
 /// ([`io::ErrorKind::TimedOut`]), or prints more than 16 MiB.
 pub fn ask(tool: &str, args: &[&OsStr], timeout: Duration) -> io::Result<ChildOutput> {
     // The output goes to files in memory: with a pipe, the program would block once the pipe is full.
-    let (out, err) = (in_memory("")?, in_memory("")?);
+    let out = in_memory("")?;
+    let err = in_memory("")?;
     let mut command = Command::new(tool);
     command.env("PATH", path()).env("LC_ALL", "C").args(args);
     command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(err.try_clone()?);
@@ -112,7 +113,8 @@ pub fn run(
     if on_giving_up == OnGivingUp::KillGroup {
         command.process_group(0);
     }
-    let (mut child, begun) = (crate::sandbox::spawn(command)?, Instant::now());
+    let mut child = crate::sandbox::spawn(command)?;
+    let begun = Instant::now();
     let error = loop {
         match child.try_wait() {
             Ok(Some(status)) => return Ok(status),
@@ -185,7 +187,8 @@ mod tests {
             (OnGivingUp::Leave, "child\nparent\n"),
         ];
         for (on_giving_up, survivors) in cases {
-            let ((input, release), (mut output, writer)) = (io::pipe().unwrap(), io::pipe().unwrap());
+            let (input, release) = io::pipe().unwrap();
+            let (mut output, writer) = io::pipe().unwrap();
             let mut command = Command::new("sh");
             command.args(["-c", "(echo; read x; echo child); echo parent"]).stdin(input).stdout(writer);
             let once_started = |_| output.read_exact(&mut [0]).and(Err(io::ErrorKind::TimedOut.into()));

@@ -49,8 +49,8 @@ pub fn step_back() {
 /// The bytes of memory that this process may use: the machine's, or the limit of a cgroup that it is in.
 #[must_use]
 pub fn usable() -> u64 {
-    let (machine, groups) =
-        (rustix::system::sysinfo(), fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
+    let machine = rustix::system::sysinfo();
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     cgroup_limit(Path::new("/sys/fs/cgroup"), &groups).map_or(all, |limit| limit.min(all))
 }

@@ -17,7 +17,8 @@ impl NetlinkMessage<'_> {
     /// Encodes this message as a request, with these further `flags`.
     pub fn to_request(&self, flags: u16) -> Vec<u8> {
         let len = u32::try_from(HEADER_LEN + self.body.len()).expect("a request of a few bytes");
-        let (kind, flags) = (self.kind.to_ne_bytes(), (NLM_F_REQUEST | flags).to_ne_bytes());
+        let kind = self.kind.to_ne_bytes();
+        let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
         // The kernel knows the sender from the socket.
         let sender = [0; 4];
         [&len.to_ne_bytes()[..], &kind, &flags, &self.seq.to_ne_bytes(), &sender, self.body].concat()
@@ -28,7 +29,8 @@ impl NetlinkMessage<'_> {
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkMessage<'_>> {
     std::iter::from_fn(move || {
         let len = usize::try_from(u32_at(bytes, 0)?).ok()?;
-        let (kind, seq) = (u16_at(bytes, 4)?, u32_at(bytes, 8)?);
+        let kind = u16_at(bytes, 4)?;
+        let seq = u32_at(bytes, 8)?;
         let body = bytes.get(HEADER_LEN..len)?;
         bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
         Some(NetlinkMessage { kind, seq, body })

@@ -80,7 +80,8 @@ impl DirLock {
         let path = dir.join(name);
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;
-        let (begun, mut limit) = (Instant::now(), LOCK_TIMEOUT);
+        let begun = Instant::now();
+        let mut limit = LOCK_TIMEOUT;
         while let Err(error) = try_lock(&file, whole.as_ref()) {
             if error != rustix::io::Errno::WOULDBLOCK {
                 return Err(io(error.into()));

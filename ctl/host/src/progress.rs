@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn a_state_that_lasts_is_printed_again_with_its_age() {
-        let (mut progress, start) = (ProgressLine::default(), Instant::now());
+        let mut progress = ProgressLine::default();
+        let start = Instant::now();
         let mut at = |seconds, text| progress.line(text, start + Duration::from_secs(seconds));
         assert_eq!([at(0, "a"), at(29, "a")], [Some("a".into()), None]);
         assert_eq!([at(31, "a"), at(60, "a")], [Some("no change for 31 s: a".into()), None]);

@@ -91,7 +91,8 @@ pub fn script(before: &str, command: &Command, after: &[u8]) -> Vec<u8> {
 /// # Errors
 /// The script cannot be written.
 pub fn outside(unit: &str, properties: &[&str], dir: &Path, script: &[u8]) -> io::Result<Command> {
-    let (file, new) = (dir.join("start.sh"), dir.join("start.sh.new"));
+    let file = dir.join("start.sh");
+    let new = dir.join("start.sh.new");
     fs::write(&new, script).and_then(|()| fs::rename(&new, &file))?;
     // `--wait` and `--pipe` would need D-Bus, which a server may lack.
     let mut command = Command::new("systemd-run");

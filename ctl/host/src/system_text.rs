@@ -50,7 +50,8 @@ pub fn unescape(text: &str) -> OsString {
 /// # Errors
 /// The text is no JSON of this type.
 pub fn parse_json<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
-    let (mut json, mut chars) = (String::with_capacity(text.len()), text.chars());
+    let mut json = String::with_capacity(text.len());
+    let mut chars = text.chars();
     while let Some(next) = chars.next() {
         json.push(next);
         if let Some(escaped) = (next == '\\').then(|| chars.next()).flatten() {

@@ -101,7 +101,8 @@ pub async fn compute<T: Send + 'static>(is_long: bool, work: impl FnOnce() -> T 
     if !is_long {
         return work();
     }
-    let (turn, (answer, answered)) = (TURN.lock().await, oneshot::channel());
+    let turn = TURN.lock().await;
+    let (answer, answered) = oneshot::channel();
     let job: Box<dyn FnOnce() + Send> = Box::new(move || {
         let _turn = turn;
         let _caller_has_left = answer.send(catch_unwind(AssertUnwindSafe(work)));

@@ -58,7 +58,8 @@ pub fn run(
 }
 
 fn wait(tool: &str, command: &mut Command, timeout: Duration) -> io::Result<ChildOutput> {
-    let (out, err) = (in_memory("")?, in_memory("")?);
+    let out = in_memory("")?;
+    let err = in_memory("")?;
     command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(err.try_clone()?);
     let status = child::run(command, OnGivingUp::Leave, |age| child::check_timeout(tool, age, timeout))?;
     output(status, out, err)

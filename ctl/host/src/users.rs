@@ -203,7 +203,8 @@ mod tests {
     }
 
     fn mount(number: &str, source: &str) -> Mount {
-        let (kind, at) = ("ext4".to_owned(), PathBuf::from("/srv"));
+        let kind = "ext4".to_owned();
+        let at = PathBuf::from("/srv");
         Mount { id: 1, number: number.to_owned(), at, kind, source: source.to_owned(), read_only: false }
     }
 
@@ -211,7 +212,8 @@ mod tests {
     fn a_mount_of_a_partition_or_of_what_is_built_on_it_is_one_of_the_disk() {
         let dir = sysfs();
         let disk = dir.path().join("nbd0");
-        let (alone, all) = (Tree::at(&disk, false), Tree::at(&disk, true));
+        let alone = Tree::at(&disk, false);
+        let all = Tree::at(&disk, true);
         for (number, source, in_alone, in_all) in [
             ("43:0", "/dev/nbd0", true, true),
             ("43:1", "/dev/anything", true, true),

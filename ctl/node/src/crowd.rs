@@ -12,7 +12,8 @@ where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let (mut running, mut results) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut results = Vec::new();
     for (at, job) in jobs.into_iter().enumerate() {
         if running.len() == JOBS_MAX {
             results.extend(running.join_next().await.and_then(Result::ok));

@@ -94,8 +94,8 @@ impl Descriptors {
     }
 
     fn check(&self, more: u64, room: u64, limit: u64) -> anyhow::Result<()> {
-        let (replicas, advised) =
-            (self.replicas.load(Ordering::Relaxed), LIMIT_ADVISED.max(limit.saturating_mul(2)));
+        let replicas = self.replicas.load(Ordering::Relaxed);
+        let advised = LIMIT_ADVISED.max(limit.saturating_mul(2));
         ensure!(
             self.taken() + more <= room,
             "the node's limit of {limit} open files is too low for more than its {replicas} replicas; start the node \

@@ -258,7 +258,8 @@ mod tests {
             for n in 0..count {
                 log.record(None, NewEvent::new(EventKind::Session, n.to_string()));
             }
-            let (mut seen, mut from) = (Vec::new(), after);
+            let mut seen = Vec::new();
+            let mut from = after;
             loop {
                 let batch = log.after(from);
                 prop_assert!(batch.len() <= EVENTS_BATCH_MAX);

@@ -163,11 +163,15 @@ fn wait_for_end(process: &OwnedFd) -> Result<()> {
 /// Sends the notice to every address of every receiver at once.
 async fn announce(node: Pid, Orders { config: (file, text), notice, members }: Orders) -> Result<()> {
     let config = &config::parse(&file, &text)?;
-    let (trust, notice, mut calls) = (Trust::open(config)?, Arc::new(notice), JoinSet::new());
+    let trust = Trust::open(config)?;
+    let notice = Arc::new(notice);
+    let mut calls = JoinSet::new();
     trust.rely_on(members);
     for to in &notice.receivers {
         for addr in to.addrs.clone() {
-            let (trust, notice, to) = (Arc::clone(&trust), Arc::clone(&notice), to.clone());
+            let trust = Arc::clone(&trust);
+            let notice = Arc::clone(&notice);
+            let to = to.clone();
             calls.spawn(async move {
                 let told = tokio::time::timeout(DELIVERY_TIMEOUT, tell(&trust, &notice, &to, &addr)).await;
                 tracing::debug!(addr, ?told, "told {} of the end", to.node);
@@ -176,7 +180,8 @@ async fn announce(node: Pid, Orders { config: (file, text), notice, members }: O
         }
     }
     let told: BTreeSet<_> = calls.join_all().await.into_iter().flatten().collect();
-    let (name, all) = (&config.name, notice.receivers.len());
+    let name = &config.name;
+    let all = notice.receivers.len();
     tracing::info!("process {node} of {name} has ended; its sentry has told {} of {all} nodes", told.len());
     Ok(())
 }

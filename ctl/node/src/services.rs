@@ -51,7 +51,8 @@ pub(crate) async fn follow(
     mut leaving: watch::Receiver<bool>,
 ) {
     let mut agent = Agent::new(Arc::clone(&cluster), events, operations);
-    let (mut states, mut trouble) = (cluster.control.cluster_state(), None);
+    let mut states = cluster.control.cluster_state();
+    let mut trouble = None;
     let mut configs = cluster.config.watch();
     loop {
         states.mark_unchanged();
@@ -133,7 +134,8 @@ fn is_free(task: Option<&JoinHandle<()>>) -> bool {
 
 impl Agent {
     fn new(cluster: Arc<Cluster>, events: Arc<EventLog>, operations: Arc<Operations>) -> Self {
-        let (config, exchange) = (&cluster.config, Exchange::of(&cluster.config));
+        let config = &cluster.config;
+        let exchange = Exchange::of(&cluster.config);
         let site = NodeSite {
             node: config.name.clone(),
             // Read the path once, at the start: after a package upgrade, `/proc/self/exe` names the deleted file.
@@ -226,7 +228,8 @@ impl Agent {
     /// Tells the cluster how slow this node's watchdog is, then whether the node runs services. Returns true until the
     /// cluster state shows both.
     fn offer(&mut self, state: &ClusterState, wants: bool) -> bool {
-        let (by, services) = (self.cluster.me(), &state.services);
+        let by = self.cluster.me();
+        let services = &state.services;
         let is_idle = services.runs_on(by.node).next().is_none();
         let path = self.site.watchdog.as_deref();
         if is_idle && self.is_able && holder(self.exchange.dir(), LOCK_FILE).is_none() {
@@ -238,8 +241,8 @@ impl Agent {
             self.no_watchdog = now;
         }
         let offers = wants && self.no_watchdog.is_none();
-        let (seconds, known) =
-            (path.map_or(0, watchdog::late_by), services.slow_fences.get(&by.node).copied());
+        let seconds = path.map_or(0, watchdog::late_by);
+        let known = services.slow_fences.get(&by.node).copied();
         // Report a longer delay at once, but a shorter one only while the node has no runs: a running supervisor may
         // still use the slower watchdog of an earlier config.
         let is_news = seconds > known.unwrap_or(0) || is_idle && seconds < known.unwrap_or(0);
@@ -261,7 +264,9 @@ impl Agent {
     fn abandon(&mut self, name: &str, run: LogIndex) {
         if self.abandoned.insert(run) {
             let why = format!("its node cannot write to {}; is /run full?", self.exchange.dir().display());
-            let (progress, by, time) = (Progress::Aborted(why), self.cluster.me(), wall_ms() / 1000);
+            let progress = Progress::Aborted(why);
+            let by = self.cluster.me();
+            let time = wall_ms() / 1000;
             self.events.record(None, event(name, &progress));
             task::spawn(commit(
                 Arc::clone(&self.cluster),
@@ -310,7 +315,8 @@ impl Agent {
 
     /// Reports the next progress entry of a run to the cluster, once the previous entry is committed.
     fn report(&mut self, state: &ClusterState, record: &RunRecord) {
-        let (name, run) = (&record.order.service, record.order.run);
+        let name = &record.order.service;
+        let run = record.order.run;
         let Some(tasks) = self.tasks.get_mut(&run).filter(|tasks| is_free(tasks.report.as_ref())) else {
             return;
         };

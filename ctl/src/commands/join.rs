@@ -77,7 +77,8 @@ impl JoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         log::set_up("warn");
         let token = self.token.clone().map_or_else(|| setup::token_in(self.token_file.as_deref()), Ok);
-        let (listen, advertise) = (self.listen.as_deref().unwrap_or_default(), self.advertise.as_deref());
+        let listen = self.listen.as_deref().unwrap_or_default();
+        let advertise = self.advertise.as_deref();
         let site = Site {
             listen,
             advertise,
@@ -94,7 +95,8 @@ impl JoinArgs {
         {
             return invocation.print(&found, || found.text.clone());
         }
-        let (token, key) = (token?, self.key.as_deref().map(super::key::read).transpose()?);
+        let token = token?;
+        let key = self.key.as_deref().map(super::key::read).transpose()?;
         let made = match token.rejoins {
             _ if self.services && token.kind == NodeKind::Witness => {
                 wrong("--services is for a data node, and this token is for a witness\n")

@@ -26,7 +26,8 @@ impl KeyArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         let file = std::path::absolute(&self.file)?;
         if !file.try_exists()? {
-            let (pem, made) = (Key::new()?.to_pem(), file.parent().map_or(Ok(()), durable::create_dir_all));
+            let pem = Key::new()?.to_pem();
+            let made = file.parent().map_or(Ok(()), durable::create_dir_all);
             made.and_then(|()| durable::replace_private(&file, pem.as_bytes()))
                 .with_context(|| format!("cannot write {}", file.display()))?;
         }
@@ -41,7 +42,8 @@ pub(crate) fn read(file: &Path) -> Result<Key> {
 
 /// Reads a public key in PEM form.
 pub(crate) fn read_public(file: &Path) -> Result<String> {
-    let (pem, shown) = (text_of(file)?, file.display());
+    let pem = text_of(file)?;
+    let shown = file.display();
     ensure!(
         !pem.contains("PRIVATE KEY"),
         "{shown} is a private key; `blkrepl client key {shown}` prints its public key"

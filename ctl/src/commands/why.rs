@@ -58,8 +58,8 @@ impl WhyArgs {
                 Explained { volume: None, recovery: Some(recovery) }
             }
             view => {
-                let (volume, status) =
-                    (Some(view?), self.node.is_none().then(|| invocation.status()).transpose()?);
+                let volume = Some(view?);
+                let status = self.node.is_none().then(|| invocation.status()).transpose()?;
                 Explained { volume, recovery: status.and_then(|status| Recovery::of_volume(&status, name)) }
             }
         };

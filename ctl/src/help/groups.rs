@@ -78,7 +78,8 @@ const OPTIONS: [(&str, &str); 4] = [
 /// Gives the program a help with groups. As in clap's own help, the commands follow the line `Commands:` and are
 /// indented by two blanks.
 pub(crate) fn with_groups(tree: Command) -> Command {
-    let (header, literal) = (*tree.get_styles().get_header(), *tree.get_styles().get_literal());
+    let header = *tree.get_styles().get_header();
+    let literal = *tree.get_styles().get_literal();
     let row = |name: &str, width: usize, about: &str| format!("  {literal}{name:width$}{literal:#}  {about}");
     let described = GROUPS.iter().flat_map(|group| &group.commands[..group.described]);
     let width = described.map(|name| name.len()).max().unwrap_or(0);

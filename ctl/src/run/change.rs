@@ -36,7 +36,8 @@ impl Invocation {
     ) -> anyhow::Result<()> {
         let before = self.ask(&request::Events { after: 0, follow: false })?;
         let after = before.last().map_or(0, |event| event.seq);
-        let (socket, volume) = (self.socket.clone(), volume.to_owned());
+        let socket = self.socket.clone();
+        let volume = volume.to_owned();
         // The thread is never joined; it ends with the process.
         std::thread::spawn(move || tell_comparisons(&socket, &volume, after));
         let done = client::ask_patiently(&self.socket, request).map_err(Refusal::from)?;

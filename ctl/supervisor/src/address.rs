@@ -132,7 +132,8 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
 
 pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
     for address in &job.spec().addresses {
-        let (ip, text) = (address.ip, address.to_string());
+        let ip = address.ip;
+        let text = address.to_string();
         let route = || show(&["route", "get", &ip.to_string()]).ok()?.pop();
         let name = match job.spec().interface.clone() {
             Some(name) => name,

@@ -22,7 +22,8 @@ pub(super) struct Eviction(BTreeMap<u64, Mount>);
 impl Eviction {
     /// Detaches the device's mounts and kills its users. Call it until the device is free.
     pub(super) fn press(&mut self, mapped: &Mapped) {
-        let (mut machine, tree) = (ThisMachine::new(mapped), mapped.tree());
+        let mut machine = ThisMachine::new(mapped);
+        let tree = mapped.tree();
         let shown = mounts::everywhere().into_iter().filter(|mount| tree.shows(mount));
         self.0.extend(shown.map(|mount| (mount.id, mount)));
         let mut users = machine.users();

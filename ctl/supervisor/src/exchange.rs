@@ -220,7 +220,8 @@ impl Exchange {
     }
 
     fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
-        let (path, new) = (self.0.join(name), self.0.join(format!("{name}.new")));
+        let path = self.0.join(name);
+        let new = self.0.join(format!("{name}.new"));
         fs::write(&new, serde_json::to_vec(value)?)
             .and_then(|()| fs::rename(&new, &path))
             .with_context(|| format!("cannot write {}", path.display()))

@@ -57,8 +57,10 @@ pub(super) fn serve(stream: UnixStream, exchange: Exchange, jobs: Vec<Arc<Job>>)
 
 /// Thaws, on a new thread, what an earlier supervisor has left frozen.
 pub(super) fn thaw_leftovers(exchange: &Exchange, job: &Arc<Job>) {
-    let (exchange, run) = (exchange.clone(), job.order(|order| order.run));
-    let (places, turn) = (exchange.frozen(run), job.take_turn());
+    let exchange = exchange.clone();
+    let run = job.order(|order| order.run);
+    let places = exchange.frozen(run);
+    let turn = job.take_turn();
     if !places.is_empty() {
         let _stays_frozen = thread::Builder::new().spawn(move || {
             let _turn = turn;
@@ -182,11 +184,13 @@ fn hold(node: &mut Connection, job: &Job, mounts: &[Mount]) -> Result<()> {
     let mut frozen = Vec::new();
     let mut held = || -> Result<()> {
         if let Some(name) = &job.spec().domain {
-            let (name, same) = (name.clone(), name.clone());
+            let same = name.clone();
+            let name = name.clone();
             Frozen::add(&mut frozen, end, move || domain::freeze(&name), move |()| domain::thaw(&same))?;
         }
         for mount in mounts {
-            let (mount, at) = (mount.clone(), mount.at.display().to_string());
+            let at = mount.at.display().to_string();
+            let mount = mount.clone();
             let thaw = move |dir: File| {
                 kernel::thaw(&dir).with_context(|| format!("cannot thaw {at}; has another program done so?"))
             };
@@ -236,7 +240,8 @@ impl Frozen {
         thaw: impl FnOnce(T) -> Result<()> + Send + 'static,
     ) -> Result<()> {
         let left = move || end.saturating_duration_since(Instant::now());
-        let ((hold, released), (tell, told)) = (mpsc::channel::<()>(), mpsc::channel::<Result<()>>());
+        let (hold, released) = mpsc::channel::<()>();
+        let (tell, told) = mpsc::channel::<Result<()>>();
         let thread = thread::Builder::new().spawn(move || -> Result<()> {
             let frozen = match freeze() {
                 Ok(frozen) => frozen,

@@ -268,9 +268,11 @@ impl Job {
         command.env_remove("NOTIFY_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn().context("cannot start /bin/sh")?;
-        let (pid, mut input) = (child.id(), child.stdin.take().context("the shell has no input")?);
+        let pid = child.id();
+        let mut input = child.stdin.take().context("the shell has no input")?;
         let program = Program { child: Some(child), said: Arc::default() };
-        let (said, logged_as) = (Arc::clone(&program.said), (group != TOOLS).then(|| self.name().to_owned()));
+        let said = Arc::clone(&program.said);
+        let logged_as = (group != TOOLS).then(|| self.name().to_owned());
         std::thread::Builder::new().spawn(move || listen(output, &said, logged_as.as_deref()))?;
         if group != KEEPERS {
             // A service's programs must not inherit the node's protection from the OOM killer.
@@ -372,7 +374,8 @@ impl Drop for Program {
 /// Reads a program's output to its end, and keeps the last lines in `said`. If `service` is given, also logs every line
 /// under that name.
 fn listen(output: PipeReader, said: &Mutex<VecDeque<String>>, service: Option<&str>) {
-    let (mut output, mut bytes) = (BufReader::new(output), Vec::new());
+    let mut output = BufReader::new(output);
+    let mut bytes = Vec::new();
     while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes).is_ok_and(|read| read > 0) {
         let line = String::from_utf8_lossy(&bytes).trim().replace(char::is_control, " ");
         bytes.clear();

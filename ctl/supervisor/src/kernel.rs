@@ -83,7 +83,8 @@ impl PacketSocket {
     pub(super) fn send(&self, to: [u8; 6], payload: &[u8]) -> io::Result<()> {
         let mut address = self.address;
         address.sll_addr[..6].copy_from_slice(&to);
-        let (fd, at) = (self.socket.as_raw_fd(), (&raw const address).cast());
+        let fd = self.socket.as_raw_fd();
+        let at = (&raw const address).cast();
         // SAFETY: both pointers are valid for the lengths beside them, and the kernel only reads through them.
         let sent = unsafe { libc::sendto(fd, payload.as_ptr().cast(), payload.len(), 0, at, ADDRESS_LEN) };
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -97,8 +98,11 @@ impl PacketSocket {
         if ready == 0 {
             return Ok(None);
         }
-        let (mut bytes, mut from, mut from_len) = ([0u8; 128], self.address, ADDRESS_LEN);
-        let (fd, at) = (self.socket.as_raw_fd(), (&raw mut from).cast());
+        let mut bytes = [0u8; 128];
+        let mut from = self.address;
+        let mut from_len = ADDRESS_LEN;
+        let fd = self.socket.as_raw_fd();
+        let at = (&raw mut from).cast();
         // SAFETY: both pointers are valid for writes of the lengths beside them, and any bytes form a valid
         // `sockaddr_ll`.
         let got =

@@ -147,7 +147,8 @@ impl Supervisor {
 
     fn add(&mut self, record: RunRecord) -> Arc<Job> {
         let Order { run, service, .. } = &record.order;
-        let (run, name) = (*run, format!("{}-{service}-{run}", self.exchange.name()));
+        let name = format!("{}-{service}-{run}", self.exchange.name());
+        let run = *run;
         // If control groups are unavailable, no run starts. The job then gets a placeholder path in the exchange
         // directory, where no control group exists.
         let base = self.cgroups.as_deref().unwrap_or(self.exchange.dir());
@@ -197,7 +198,8 @@ impl Supervisor {
 
     /// Passes the current orders to the runs, and fences each run that is aborted or has lost its lease.
     fn enforce(&mut self) {
-        let (orders, now) = (&self.orders, boot_time());
+        let orders = &self.orders;
+        let now = boot_time();
         let by_run: BTreeMap<_, _> = orders.runs.iter().map(|order| (order.run, order)).collect();
         self.runs.retain(|id, run| {
             let order = by_run.get(id);
@@ -224,7 +226,8 @@ impl Supervisor {
     }
 
     fn begin(&mut self, order: Order) {
-        let (id, phase) = (order.run, order.phase);
+        let id = order.run;
+        let phase = order.phase;
         if phase == Phase::Starting && (self.inherits || !has_time_to_start(self.orders.until)) {
             return;
         }

@@ -64,7 +64,8 @@ impl EthernetInterface {
         let (kind, to, packet) = match ip {
             IpAddr::V4(ip) => (ARP, [0xff; 6], self.arp(ip, ip)),
             IpAddr::V6(ip) => {
-                let (overrides, target_link_address) = ([ADVERTISEMENT, 0, 0, 0, 0x20, 0, 0, 0], [2, 1]);
+                let overrides = [ADVERTISEMENT, 0, 0, 0, 0x20, 0, 0, 0];
+                let target_link_address = [2, 1];
                 let message = [&overrides[..], &ip.octets(), &target_link_address, &self.mac].concat();
                 (
                     IPV6,
@@ -106,7 +107,8 @@ fn claims(packet: &[u8], ip: IpAddr) -> bool {
 
 /// A short message of ICMPv6 with its checksum, behind its IPv6 header.
 fn icmp(from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
-    let (ends, len) = ([from.octets(), to.octets()].concat(), message.len() as u8);
+    let ends = [from.octets(), to.octets()].concat();
+    let len = message.len() as u8;
     let summed = [&ends[..], &[0, len, 0, ICMP], &message].concat();
     let sum = summed.as_chunks().0.iter().fold(0u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));

@@ -57,7 +57,8 @@ impl<'j> Agent<'j> {
     }
 
     pub(super) fn check_installed(&self) -> Result<()> {
-        let (name, path) = (self.agent.name(), self.path());
+        let name = self.agent.name();
+        let path = self.path();
         ensure!(
             Path::new(&path).is_file(),
             "{name} is not installed: there is no {path}; most agents are in the package resource-agents"
@@ -118,7 +119,8 @@ impl<'j> Agent<'j> {
 
     /// Calls `stop` outside the run, which is aborted. For the fence.
     pub(super) fn stop_aborted(&self) -> Result<()> {
-        let (name, said) = (self.agent.name(), child::in_memory("")?);
+        let name = self.agent.name();
+        let said = child::in_memory("")?;
         let mut command = Command::new(self.path());
         command.arg("stop").envs(self.job.environment()).envs(self.variables(ACTION_TIMEOUT_MS_MIN, 0));
         command.env_remove("NOTIFY_SOCKET").current_dir("/");

@@ -58,7 +58,8 @@ impl Relay {
         let path = relay_socket(&volume);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = job.unless_aborted(|| {
-            let (_inside, socket) = (runtime.enter(), UnixSocket::new_stream()?);
+            let _inside = runtime.enter();
+            let socket = UnixSocket::new_stream()?;
             fs::create_dir_all(RELAY_DIR)?;
             remove(&volume);
             socket.bind(&path)?;
@@ -66,7 +67,8 @@ impl Relay {
             Ok(socket.listen(64)?)
         });
         let listener = listener.with_context(|| format!("cannot listen on {path}"))?;
-        let ((stop, stopped), served) = (tokio::sync::oneshot::channel(), Arc::clone(job));
+        let (stop, stopped) = tokio::sync::oneshot::channel();
+        let served = Arc::clone(job);
         let thread = std::thread::Builder::new().spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
@@ -100,11 +102,13 @@ fn admits(access: &NbdAccess, target: &ServerAddress, volume: &str) -> Result<()
 }
 
 async fn serve(job: &Job, access: &NbdAccess, place: usize, listener: UnixListener) {
-    let (mut connections, mut target) = (JoinSet::new(), None);
+    let mut connections = JoinSet::new();
+    let mut target = None;
     while job.aborted().is_none() {
         let now = primary(job, place);
         if now != target {
-            (connections, target) = (JoinSet::new(), now);
+            connections = JoinSet::new();
+            target = now;
         }
         while connections.try_join_next().is_some() {}
         tokio::select! {
@@ -166,14 +170,16 @@ async fn pass(mut client: UnixStream, access: &NbdAccess, target: &ServerAddress
 /// Relays the server's NBD greeting and the client's flags, then sends `NBD_OPT_STARTTLS` ahead of the client's first
 /// option. Returns true if the server agrees to TLS. The client sees neither that option nor its reply.
 async fn ask_for_tls(client: &mut UnixStream, server: &mut TcpStream) -> Result<bool> {
-    let (mut greeting, mut flags) = ([0; proto::GREETING_LEN], [0; 4]);
+    let mut greeting = [0; proto::GREETING_LEN];
+    let mut flags = [0; 4];
     server.read_exact(&mut greeting).await?;
     client.write_all(&greeting).await?;
     client.read_exact(&mut flags).await?;
     let option = proto::NBD_OPT_STARTTLS.to_be_bytes();
     server.write_all(&[&flags[..], &proto::IHAVEOPT.to_be_bytes(), &option, &[0; 4]].concat()).await?;
     let answers = (server.read_u64().await?, server.read_u32().await?);
-    let (reply, len) = (server.read_u32().await?, server.read_u32().await? as usize);
+    let reply = server.read_u32().await?;
+    let len = server.read_u32().await? as usize;
     let is_answer = answers == (proto::NBD_REP_MAGIC, proto::NBD_OPT_STARTTLS) && len <= REFUSAL_BYTES_MAX;
     ensure!(is_answer, "the server breaks the protocol");
     server.read_exact(&mut vec![0; len]).await?;

@@ -117,8 +117,11 @@ impl Runner<'_> {
     /// Runs the periodic checks until the run is ordered to stop or has migrated, and returns which of the two
     /// happened. Fails if the service fails.
     fn watch(&mut self) -> Result<Progress> {
-        let (job, check) = (self.job, &self.job.spec().check);
-        let (mut checked, mut misses, mut tried) = (Instant::now(), 0, None);
+        let job = self.job;
+        let check = &self.job.spec().check;
+        let mut checked = Instant::now();
+        let mut misses = 0;
+        let mut tried = None;
         let is_paused = || job.order(|order| order.paused);
         while !job.is_ending() {
             if is_paused() {
@@ -164,7 +167,8 @@ impl Runner<'_> {
     /// Stops the run in order, and returns a message if a part had to be ended by force. The volumes are flushed and
     /// unmounted in either case.
     fn stop(mut self) -> Result<Option<String>> {
-        let (job, timeout_ms) = (self.job, self.job.order(|order| order.spec.stop_timeout_ms));
+        let job = self.job;
+        let timeout_ms = self.job.order(|order| order.spec.stop_timeout_ms);
         job.unless_aborted(|| Ok(()))?;
         wait_thawed(job)?;
         volumes::thaw(job.spec());

@@ -32,7 +32,8 @@ impl Steps {
     pub(super) fn start(&mut self, job: &Job, timeout: Timeout) -> Result<()> {
         for (number, step) in job.spec().start.iter().enumerate() {
             let group = format!("step{}", number + 1);
-            let (cgroup, name) = (job.cgroup.child(&group), step_name::of(number + 1, step));
+            let cgroup = job.cgroup.child(&group);
+            let name = step_name::of(number + 1, step);
             self.0.push(StartedStep {
                 step: step.clone(),
                 name: name.clone(),

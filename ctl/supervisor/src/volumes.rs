@@ -135,7 +135,8 @@ impl VolumeAccess {
     }
 
     fn map(&mut self, job: &Job, timeout: Timeout, volume: &str, flags: &[&str]) -> Result<Mapped> {
-        let (program, config) = (job.site.program.to_string_lossy(), job.site.config.to_string_lossy());
+        let program = job.site.program.to_string_lossy();
+        let config = job.site.config.to_string_lossy();
         let words = ["sh", "-c", KEEP, "sh", &program, "map", volume, "--config", &config];
         let via = if job.spec().via.is_nbd() { &[][..] } else { &["--via=ublk"] };
         self.keepers.push(job.spawn(KEEPERS, &[&words, flags, via].concat())?);
@@ -183,7 +184,8 @@ impl VolumeAccess {
     pub(super) fn detach(&mut self, job: &Job, timeout: Timeout) -> Result<()> {
         self.relays.clear();
         for mapped in devices(job.spec())? {
-            let (mut busy_since, mut eviction) = (None, Eviction::default());
+            let mut busy_since = None;
+            let mut eviction = Eviction::default();
             job.retry(timeout, || {
                 release(job, timeout, &mapped).inspect_err(|_| {
                     let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
@@ -217,7 +219,8 @@ pub(super) fn mounts_of<'t>(
 ) -> Result<Vec<&'t mounts::Mount>> {
     let mut found = Vec::new();
     for used in spec.volumes.iter().filter(|used| spec.map && named.contains(&used.name)) {
-        let (tree, before) = (find(&used.name)?.map(|mapped| mapped.tree()), found.len());
+        let tree = find(&used.name)?.map(|mapped| mapped.tree());
+        let before = found.len();
         found.extend(table.iter().filter(|mount| tree.as_ref().is_some_and(|tree| tree.shows(mount))));
         ensure!(used.mount.is_none() || found.len() > before, "volume {} was unmounted", used.name);
     }

@@ -42,7 +42,8 @@ impl<'a> Comparer<'a> {
     }
 
     fn on(link: Link<'a>, size: u64) -> Result<Self> {
-        let (mut comparer, mut at) = (Self { link, data: Vec::new() }, 0);
+        let mut comparer = Self { link, data: Vec::new() };
+        let mut at = 0;
         while at < size {
             for run in comparer.link.with(|connection| connection.client.block_status(at))? {
                 let blocks = at / BLOCK_LEN * BLOCK_LEN..(at + run.len).next_multiple_of(BLOCK_LEN);
@@ -101,7 +102,8 @@ impl<'a> Comparer<'a> {
 
     /// `None` if no replica can read it.
     fn read(&mut self, piece: &Range<u64>) -> Result<Option<Vec<u8>>> {
-        let (offset, len) = (piece.start, u32::try_from(piece.end - piece.start)?);
+        let offset = piece.start;
+        let len = u32::try_from(piece.end - piece.start)?;
         self.link.with(|connection| match connection.client.call(Request::Read { offset, len }) {
             Err(NbdError::Server(NbdErrno::Io)) => Ok(None),
             read => read.map(Some),

@@ -68,7 +68,9 @@ impl<'a> Link<'a> {
             _ => (volume.to_owned(), None),
         };
         let volume = volume.split(EXPORT_MARK).next().unwrap_or(volume);
-        let (volume, dialer, addresses) = (volume.to_owned(), Dialer::new(admin)?, Vec::new());
+        let volume = volume.to_owned();
+        let dialer = Dialer::new(admin)?;
+        let addresses = Vec::new();
         let mut link =
             Self { admin, interrupt, volume, export, role, dialer, addresses, lineage, client: None };
         link.learn(&admin.partial_status(&[&link.volume])?)?;
@@ -80,7 +82,8 @@ impl<'a> Link<'a> {
         &mut self,
         mut work: impl FnMut(Connection<'_>) -> Result<T, NbdError>,
     ) -> Result<T> {
-        let (mut troubled, mut progress) = (None, ProgressLine::default());
+        let mut troubled = None;
+        let mut progress = ProgressLine::default();
         let mut barred: Option<Instant> = None;
         loop {
             go_on(self.interrupt)?;
@@ -128,10 +131,12 @@ impl<'a> Link<'a> {
 
     /// The bytes of an export of this `size` that are no holes. Stops counting at `enough`.
     pub(crate) fn data_bytes(&mut self, size: u64, enough: u64) -> Result<u64> {
-        let (mut at, mut data) = (0, 0);
+        let mut at = 0;
+        let mut data = 0;
         while at < size && data < enough {
             for run in self.with(|connection| connection.client.block_status(at))? {
-                (at, data) = (at + run.len, data + if run.zero { 0 } else { run.len });
+                at = at + run.len;
+                data = data + if run.zero { 0 } else { run.len };
             }
         }
         Ok(data)

@@ -22,14 +22,15 @@ const FAILOVER_LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Creates a volume, and waits until it is served.
 pub fn create_volume(admin: &Admin, request: &request::VolumeCreate) -> Result<Done> {
     // The extra time counts twice: the node first creates the metadata, and then opens it.
-    let (timeout, mut progress) =
-        (ANSWER_TIMEOUT + time_to_create(request.size) * 2, ProgressLine::default());
+    let timeout = ANSWER_TIMEOUT + time_to_create(request.size) * 2;
+    let mut progress = ProgressLine::default();
     Ok(admin.ask_until_done(&request.clone().into(), timeout, None, &mut |text| progress.tell(text))?)
 }
 
 /// The answer of a command that has found the volume as it is.
 pub fn done_with(volume: &VolumeView, text: String) -> Done {
-    let (epoch, primary) = (Some(volume.epoch), volume.primary.clone());
+    let epoch = Some(volume.epoch);
+    let primary = volume.primary.clone();
     Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
 }
 
@@ -187,9 +188,10 @@ impl<'a> NewVolume<'a> {
     /// Changes the record of the fill. `has_begun`: it is on record as unfinished.
     fn record(&self, volume: &VolumeView, has_begun: bool, fill: Option<Fill>) -> Result<()> {
         let Some(own) = &self.request.fill else { return Ok(()) };
-        let (unfinished, fill_bytes) =
-            (has_begun.then_some(own.source), self.request.fill_bytes.filter(|_| !has_begun));
-        let (volume, id) = (volume.name.clone(), volume.id.clone());
+        let unfinished = has_begun.then_some(own.source);
+        let fill_bytes = self.request.fill_bytes.filter(|_| !has_begun);
+        let id = volume.id.clone();
+        let volume = volume.name.clone();
         self.admin.ask(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes })?;
         Ok(())
     }

@@ -49,7 +49,8 @@ impl<'a> PointReader<'a> {
 
     /// Leaves out the runs before this offset, which is that of a block.
     pub fn skip_to(&mut self, offset: u64) {
-        (self.pipeline.done, self.pipeline.mapped) = (offset, offset);
+        self.pipeline.done = offset;
+        self.pipeline.mapped = offset;
     }
 
     /// The bytes of the snapshot that are no holes.
@@ -218,7 +219,8 @@ impl Pipeline {
 /// Adds the changed ranges of a block status that begins where the `rest` of the volume does, and returns how far it
 /// reaches. A grain that is only partly a hole, only partly changed, or only partly described, is read.
 fn plan(rest: Range<u64>, grain: u64, status: &[StatusRun], planned: &mut VecDeque<Piece>) -> u64 {
-    let (mut at, mut mapped) = (rest.start, rest.start);
+    let mut at = rest.start;
+    let mut mapped = rest.start;
     for (number, run) in status.iter().enumerate() {
         at += run.len;
         if !run.changed && status.get(number + 1).is_some_and(|next| !next.changed) {
@@ -291,8 +293,9 @@ mod tests {
 
     #[test]
     fn written_zeroes_are_found() {
-        let (mut data, mut runs, grain) =
-            (vec![0; 4 * ZERO_GRAIN + 4096], VecDeque::new(), ZERO_GRAIN as u64);
+        let mut data = vec![0; 4 * ZERO_GRAIN + 4096];
+        let mut runs = VecDeque::new();
+        let grain = ZERO_GRAIN as u64;
         data[2 * ZERO_GRAIN] = 1;
         data[4 * ZERO_GRAIN - 1] = 1;
         split_zeroes(grain, &data, &mut runs);

@@ -38,7 +38,8 @@ impl Dialer {
         }
         let is_denied =
             |path: &Path| File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        let (file, relay) = (admin.ask(&request::ConfigFile {})?, Some(admin.socket.clone()));
+        let file = admin.ask(&request::ConfigFile {})?;
+        let relay = Some(admin.socket.clone());
         if is_denied(&file) {
             return Ok(Self { relay, own: None, access: NbdAccess::default() });
         }

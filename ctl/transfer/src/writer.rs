@@ -96,7 +96,8 @@ struct Batch {
 impl Batch {
     fn send(&mut self, connection: &mut Connection<'_>) -> Result<(), NbdError> {
         if connection.is_new {
-            (self.sent, self.answered) = (0, 0);
+            self.sent = 0;
+            self.answered = 0;
         }
         while self.sent < self.runs.len() {
             self.settle(connection, IN_FLIGHT_MAX - 1)?;

@@ -176,7 +176,8 @@ impl<'a> Play<'a> {
         for report in scene.reports.values() {
             let Member { node, incarnation } = report.member;
             if let Some(known) = scene.state.nodes.get(&node).filter(|n| n.incarnation != Some(incarnation)) {
-                let (os_boot, addrs) = (known.os_boot, known.addrs.clone());
+                let os_boot = known.os_boot;
+                let addrs = known.addrs.clone();
                 play.commit(ClusterOp::Register { node, incarnation, os_boot, addrs });
             }
             for (volume, said) in &report.volumes {
@@ -223,7 +224,8 @@ impl<'a> Play<'a> {
     /// A proposal by the volume's primary; `None` if the volume has no live primary.
     fn proposal(&self, volume: &VolumeRecord, kind: ProposalKind) -> Option<ClusterOp> {
         let by = volume.primary.filter(|_| !self.blocked.contains_key(&volume.id))?;
-        let (id, expected_epoch) = (ProposalId(0), volume.epoch);
+        let id = ProposalId(0);
+        let expected_epoch = volume.epoch;
         Some(ClusterOp::Propose(Proposal { id, volume: volume.id, expected_epoch, by, kind }))
     }
 
@@ -276,7 +278,8 @@ mod tests {
             (NodeId(node), NodeReport { member: member(node, boot), volumes: [said].into() })
         };
         let reports: Reports = runs.iter().map(report).collect();
-        let (state, present) = (cluster.state.clone(), reports.keys().copied().collect());
+        let state = cluster.state.clone();
+        let present = reports.keys().copied().collect();
         Scene { state, voters: [1, 2, 3].map(NodeId).into(), present, reports }
     }
 

@@ -64,7 +64,8 @@ impl Period {
 fn month_of(time: u64) -> u64 {
     // The calendar repeats after 400 years.
     const CYCLE_DAYS: u64 = 146_097;
-    let (mut month, mut days) = (0, time / DAY % CYCLE_DAYS);
+    let mut month = 0;
+    let mut days = time / DAY % CYCLE_DAYS;
     loop {
         let year = 1970 + month / 12;
         let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
@@ -76,7 +77,8 @@ fn month_of(time: u64) -> u64 {
         if days < length {
             return time / DAY / CYCLE_DAYS * 4800 + month;
         }
-        (month, days) = (month + 1, days - length);
+        month = month + 1;
+        days = days - length;
     }
 }
 
@@ -146,7 +148,8 @@ impl Retention {
     #[must_use]
     pub fn period_start(&self, time: u64) -> u64 {
         let period = self.rules[0].1;
-        let (mut first, mut last) = (time.saturating_sub(period.seconds()), time);
+        let mut first = time.saturating_sub(period.seconds());
+        let mut last = time;
         while first < last {
             let middle = first.midpoint(last);
             if period.number(middle) < period.number(time) { first = middle + 1 } else { last = middle }
@@ -388,7 +391,9 @@ mod tests {
             gaps in prop::collection::vec(prop_oneof![9 => 1..2 * HOUR, 1 => 1..20 * DAY], 1..60),
         ) {
             let retention = read(&format!("{}x1h,{}x1d,{}x1w", counts.0, counts.1, counts.2));
-            let (mut all, mut left, mut now) = (Vec::new(), Vec::new(), MONDAY);
+            let mut all = Vec::new();
+            let mut left = Vec::new();
+            let mut now = MONDAY;
             for gap in gaps {
                 now += gap;
                 all.push(now);

@@ -175,7 +175,8 @@ impl<K: Ord, V: PartialEq> SharedMap<K, V> {
         before: &'a Self,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
         let runs = |map: &'a Self| if self.is_copy_of(before) { &[] } else { &map.runs[..] };
-        let (mut old, mut new) = (Cursor { runs: runs(before), at: 0 }, Cursor { runs: runs(self), at: 0 });
+        let mut old = Cursor { runs: runs(before), at: 0 };
+        let mut new = Cursor { runs: runs(self), at: 0 };
         std::iter::from_fn(move || {
             loop {
                 let order = match (old.runs.first(), new.runs.first()) {
@@ -189,7 +190,8 @@ impl<K: Ord, V: PartialEq> SharedMap<K, V> {
                     (Some(_), None) => Ordering::Less,
                     (None, Some(_)) => Ordering::Greater,
                 };
-                let (a, b) = (order.is_le().then(|| old.advance()), order.is_ge().then(|| new.advance()));
+                let a = order.is_le().then(|| old.advance());
+                let b = order.is_ge().then(|| new.advance());
                 if !a.zip(b).is_some_and(|(a, b)| std::ptr::eq(a, b) || a.1 == b.1) {
                     return Some((&a.or(b)?.0, a.map(|a| &a.1), b.map(|b| &b.1)));
                 }
@@ -206,11 +208,13 @@ struct Cursor<'a, K, V> {
 
 impl<'a, K, V> Cursor<'a, K, V> {
     fn skip_run(&mut self) {
-        (self.runs, self.at) = (&self.runs[1..], 0);
+        self.runs = &self.runs[1..];
+        self.at = 0;
     }
 
     fn advance(&mut self) -> &'a (K, V) {
-        let (run, at) = (&self.runs[0], self.at);
+        let run = &self.runs[0];
+        let at = self.at;
         self.at += 1;
         if self.at == run.len() {
             self.skip_run();

@@ -179,7 +179,8 @@ pub struct Invitation {
 impl Invitation {
     /// Invalidates the token, whatever any clock says. The node id stays reserved.
     pub(super) fn revoke(&mut self) {
-        (self.key, self.expires) = (0, 0);
+        self.key = 0;
+        self.expires = 0;
     }
 }
 
@@ -310,7 +311,9 @@ impl Tenure {
         // clients of a shared volume write without announcing it. A skipped number must not become valid either.
         let writes = writes || self.client.is_none() || self.lent.is_some();
         if self.client.as_deref() != Some(client) {
-            (self.number, self.client, self.lent) = (self.next(), Some(client.into()), None);
+            self.number = self.next();
+            self.client = Some(client.into());
+            self.lent = None;
         }
         if writes {
             self.written = self.number;

@@ -238,7 +238,8 @@ mod tests {
         fn it_does_what_an_ordered_map_does(
             steps in prop::collection::vec((0u64..4, 0u64..200, any::<prop::sample::Index>()), 1..400)
         ) {
-            let (mut map, mut model) = (RisingMap::new(), BTreeMap::new());
+            let mut map = RisingMap::new();
+            let mut model = BTreeMap::new();
             let mut next = 0_u64;
             for (step, gap, which) in steps {
                 if step < 2 {
@@ -253,8 +254,8 @@ mod tests {
                 }
                 prop_assert_eq!(map.len(), model.len());
                 prop_assert_eq!(map.is_empty(), model.is_empty());
-                let (mine, theirs): (Vec<_>, Vec<_>) =
-                    (map.iter().collect(), model.iter().map(|(k, v)| (*k, v)).collect());
+                let mine: Vec<_> = map.iter().collect();
+                let theirs: Vec<_> = model.iter().map(|(k, v)| (*k, v)).collect();
                 prop_assert_eq!(mine, theirs);
                 let middle = next / 2;
                 prop_assert!(map.range(..middle).map(|(k, _)| k).eq(model.range(..middle).map(|(k, _)| *k)));

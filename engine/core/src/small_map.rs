@@ -94,7 +94,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_tree(steps in prop::collection::vec((0..8u8, any::<Option<u8>>()), 0..40)) {
-            let (mut map, mut tree) = (SmallMap::default(), BTreeMap::new());
+            let mut map = SmallMap::default();
+            let mut tree = BTreeMap::new();
             for (key, value) in steps {
                 prop_assert_eq!(map.get(&key), tree.get(&key));
                 match value {

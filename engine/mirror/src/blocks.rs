@@ -27,7 +27,9 @@ pub(crate) fn runs_from(blocks: impl IntoIterator<Item = u64>) -> Vec<Run> {
 /// The blocks of `runs` that can be read, and their content.
 pub(crate) async fn read_readable(volume: &mut impl Volume, runs: &[Run]) -> Result<(Vec<Run>, Vec<u8>)> {
     let blocks = Vec::from_iter(blocks_in(runs));
-    let (mut open, mut readable, mut bytes) = (vec![&blocks[..]], Vec::new(), Vec::new());
+    let mut open = vec![&blocks[..]];
+    let mut readable = Vec::new();
+    let mut bytes = Vec::new();
     while let Some(piece) = open.pop() {
         match volume.read(&runs_from(piece.iter().copied())).await {
             Ok(read) => {

@@ -82,13 +82,11 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         record: &Mirror,
         Errands { since, may_compare }: Errands,
     ) -> Result<Option<Repair>> {
-        let (running, now) = (
-            record
-                .comparison
-                .clone()
-                .filter(|last| last.is_running() && last.era == record.era && may_compare),
-            self.site.now(),
-        );
+        let running = record
+            .comparison
+            .clone()
+            .filter(|last| last.is_running() && last.era == record.era && may_compare);
+        let now = self.site.now();
         if running.is_none() && now.abs_diff(self.looked) < SLICE_TIME {
             return Ok(None);
         }
@@ -141,8 +139,11 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         ends: &[u64],
         key: PointId,
     ) -> Result<Blocks> {
-        let (Cursor { volume, block: mut at }, begun) = (comparison.cursor, self.site.now());
-        let (end, mut found, mut wanted) = (ends.get(volume).copied().unwrap_or(0), Vec::new(), Vec::new());
+        let Cursor { volume, block: mut at } = comparison.cursor;
+        let begun = self.site.now();
+        let end = ends.get(volume).copied().unwrap_or(0);
+        let mut found = Vec::new();
+        let mut wanted = Vec::new();
         if at < end {
             let mut reader = self.site.open(volume, Access::Live).await?;
             loop {
@@ -216,11 +217,10 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         key: PointId,
         found: &mut Vec<(u64, Found)>,
     ) -> Result<u64> {
-        let (start, left) = (blocks.start, blocks.end - blocks.start);
-        let (window, hole) = (
-            Run { start, count: left.min(S::WINDOW_BLOCKS) },
-            hole_at(reader, Run { start, count: left }).await?,
-        );
+        let start = blocks.start;
+        let left = blocks.end - blocks.start;
+        let window = Run { start, count: left.min(S::WINDOW_BLOCKS) };
+        let hole = hole_at(reader, Run { start, count: left }).await?;
         if hole >= window.count {
             self.link.send(Message::Zeroes { volume, start, count: hole }).await?;
             match self.receive().await? {
@@ -235,7 +235,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let (runs, bytes) = read_readable(reader, &[window]).await?;
         let mut flaws = BTreeMap::from_iter(missing(window, &runs).map(|at| (at, Found::UnreadableHere)));
         if !runs.is_empty() {
-            let (blocks, hashes) = (Vec::from_iter(blocks_in(&runs)), hashes_of(&bytes, key));
+            let blocks = Vec::from_iter(blocks_in(&runs));
+            let hashes = hashes_of(&bytes, key);
             self.link.send(Message::Hashes { volume, runs, hashes }).await?;
             for what in [Found::Differs, Found::UnreadableThere] {
                 let Message::Differ(bits) = self.receive().await? else {

@@ -48,7 +48,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 Some(open) => open,
                 None => (volume, self.site.open(volume, Access::Standby(self.number)).await?),
             };
-            let (reader, blocks) = (&mut open.insert(connection).1, Run { start, count });
+            let reader = &mut open.insert(connection).1;
+            let blocks = Run { start, count };
             match message {
                 Message::Hashes { runs, hashes, .. } => {
                     for bits in compare(reader, &runs, &hashes, PointId(record.id)).await? {

@@ -58,7 +58,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     }
 
     async fn expect(&self, record: &Mirror, source: &Outline) -> Result<()> {
-        let (known, mut volumes) = (record.all_keyed(), Keyed::new());
+        let known = record.all_keyed();
+        let mut volumes = Keyed::new();
         for wanted in &source.volumes {
             let id = match known.iter().find(|(key, _)| *key == wanted.key) {
                 Some((_, id)) => Some(*id),

@@ -85,7 +85,8 @@ async fn converse(
     };
     begun(number);
     // Whatever changes this list also ends the session.
-    let (site, far_time) = (&site.with(ids_of(&record.carried())), record.far_time);
+    let site = &site.with(ids_of(&record.carried()));
+    let far_time = record.far_time;
     let mut session = Session {
         site,
         link,
@@ -143,7 +144,8 @@ async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Resu
     let Message::Hello { secret, nodes, volumes } = receive(link).await? else {
         return Err(unexpected("its greeting"));
     };
-    let (hash, now) = (secret.map(hash_of), site.now());
+    let hash = secret.map(hash_of);
+    let now = site.now();
     if !is_known && !record.far.has_invited(hash, now) {
         return Err(stranger());
     }
@@ -198,7 +200,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         // The first round of a session has no errands, so that one which always fails cannot keep the passes away. But
         // a pass that has met a bad block needs the errand that heals it.
         let last = self.site.report(|report| report.trouble.as_ref().map(|why| why.kind));
-        let (mut unsent, mut is_turn_of_errands) = (None, last == Some(TroubleKind::Unreadable));
+        let mut unsent = None;
+        let mut is_turn_of_errands = last == Some(TroubleKind::Unreadable);
         loop {
             let record = self.record()?;
             let (own, far) = self.exchange(&record, unsent.take()).await?;
@@ -221,8 +224,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 if !far.is_changing() {
                     self.settle(&record).await?;
                 }
-                let (is_blocked, is_whole) =
-                    (far.trouble.as_ref().is_some_and(Trouble::lasts), record.roster.unfinished.is_empty());
+                let is_blocked = far.trouble.as_ref().is_some_and(Trouble::lasts);
+                let is_whole = record.roster.unfinished.is_empty();
                 self.far_point = far.common.map(|common| common.far);
                 let is_turn = std::mem::replace(&mut is_turn_of_errands, true);
                 let errands = Errands::allowed(&own, &far).filter(|_| is_turn && is_whole && !is_blocked);
@@ -277,8 +280,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let time = self.site.now();
         self.site.report(|report| {
             report.heard = Some(Contact { time, unsent: unsent.or(far.unsent) });
-            (report.far_role, report.far_trouble) =
-                (Some(far.role), far.trouble.clone().map(Trouble::cleaned));
+            report.far_role = Some(far.role);
+            report.far_trouble = far.trouble.clone().map(Trouble::cleaned);
             report.far_findings = far.care.as_ref().map(|care| cleaned(&care.findings));
         });
         let far_comparison = far.care.as_ref().and_then(|care| care.comparison.as_ref());

@@ -64,7 +64,8 @@ impl Holes {
     async fn at(&mut self, at: u64, reader: &mut impl Volume) -> Result<(bool, u64)> {
         if at >= self.known_until {
             let (runs, until) = reader.holes(at).await?;
-            (self.runs, self.known_until) = (runs.into(), until);
+            self.runs = runs.into();
+            self.known_until = until;
         }
         while self.runs.pop_front_if(|hole| hole.start + hole.count <= at).is_some() {}
         Ok(match self.runs.front() {
@@ -131,9 +132,12 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
         let mut runs = runs.peekable();
         let compares = runs.peek().is_some_and(|run| self.compares(volume, run.start));
         let most = if compares { S::WINDOW_BLOCKS } else { S::BATCH_BLOCKS };
-        let (mut batch, mut room, mut holes) = (Vec::new(), most, Holes::default());
+        let mut batch = Vec::new();
+        let mut room = most;
+        let mut holes = Holes::default();
         for run in runs {
-            let (mut at, end) = (run.start, run.start + run.count);
+            let mut at = run.start;
+            let end = run.start + run.count;
             while at < end {
                 let (is_hole, until) =
                     if run.count >= S::WINDOW_BLOCKS { holes.at(at, reader).await? } else { (false, end) };
@@ -160,7 +164,8 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
         if runs.is_empty() {
             return Ok(());
         }
-        let (read, count) = (reader.read(&runs).await, count_of(&runs));
+        let read = reader.read(&runs).await;
+        let count = count_of(&runs);
         if read.is_err() && self.manner.access != Access::Live {
             // The next session reads the live volume, in case the point lacks these blocks for good.
             self.session.site.discard(self.pass.point, true).await?;
@@ -175,7 +180,8 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
     }
 
     async fn send_differing(&mut self, volume: usize, runs: Vec<Run>, bytes: &[u8]) -> Result<()> {
-        let (blocks, hashes) = (with_content(&runs, bytes), hashes_of(bytes, self.pass.point));
+        let blocks = with_content(&runs, bytes);
+        let hashes = hashes_of(bytes, self.pass.point);
         self.session.link.send(Message::Hashes { volume, runs, hashes }).await?;
         let Message::Differ(bits) = self.session.receive().await? else {
             return Err(unexpected("its comparison"));

@@ -67,7 +67,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     }
 
     pub(crate) async fn receive(&mut self) -> Result<Message> {
-        let (message, time) = (receive(self.link).await?, self.site.now());
+        let message = receive(self.link).await?;
+        let time = self.site.now();
         self.site.report(|report| report.heard.get_or_insert(Contact { time, unsent: None }).time = time);
         Ok(message)
     }
@@ -86,7 +87,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Records the contact at a standby if the source has more unsent bytes than the record says. A promotion tells the
     /// operator that amount, also after this node has died.
     pub(crate) async fn note_unsent(&self) -> Result<()> {
-        let (record, heard) = (self.record()?, self.site.report(|report| report.heard));
+        let record = self.record()?;
+        let heard = self.site.report(|report| report.heard);
         let [recorded, heard] = [record.contact, heard].map(|contact| contact?.unsent);
         if matches!(record.role, Role::Standby { .. }) && heard > recorded {
             self.note_contact().await?;
@@ -142,7 +144,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Notes that a pass has ended.
     pub(crate) fn count_pass(&self) {
         self.site.report(|report| {
-            (report.pass, report.trouble, report.far_trouble) = (None, None, None);
+            report.pass = None;
+            report.trouble = None;
+            report.far_trouble = None;
             report.passes += 1;
         });
     }

@@ -44,11 +44,13 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             Some(errands) => self.tend(record, errands).await?,
             None => None,
         };
-        let (wanted, now) = (repair.as_ref().map_or(&[][..], |repair| &repair.blocks), self.site.now());
+        let wanted = repair.as_ref().map_or(&[][..], |repair| &repair.blocks);
+        let now = self.site.now();
         let is_old = self.far_time.is_none_or(|time| time.abs_diff(now) >= settings.every_s);
         let is_due = !settings.is_paused && (is_old || is_changing);
         let rests = wanted.is_empty() && (waits || !is_due && record.role != CLOSED);
-        let (mut arrival, mut has_brought) = (None, true);
+        let mut arrival = None;
+        let mut has_brought = true;
         if rests {
             self.link.send(Message::Rest).await?;
         } else {
@@ -70,7 +72,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
 
     /// Becomes the standby, with a recovery point that equals the far site's.
     async fn hand_over(&self, Arrival { recovery: far, lineages, .. }: Arrival) -> Result<()> {
-        let (point, time) = (self.site.new_id()?, self.site.now());
+        let point = self.site.new_id()?;
+        let time = self.site.now();
         self.site.cut(Cut { id: point, time, keeps: Keeps::Content }).await?;
         self.same_points(&lineages).await?;
         let recovery = RecoveryPoint { point, time, is_given_up: false };
@@ -92,7 +95,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.note_contact().await?;
         self.tidy(&before, &needed(&holding, &position), position.pass.map(|pass| pass.point)).await?;
 
-        let (start, is_new) = (position.start, position.pass.is_none());
+        let start = position.start;
+        let is_new = position.pass.is_none();
         let pass = match position.pass {
             Some(pass) => pass,
             None => {
@@ -136,7 +140,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
 
         self.ended = Some(pass.point);
         if recovery.is_some() {
-            (self.far_time, self.far_point) = (Some(pass.time), Some(pass.point));
+            self.far_time = Some(pass.time);
+            self.far_point = Some(pass.point);
         }
         self.note_contact().await?;
         self.count_pass();
@@ -174,7 +179,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Cuts the point of a new pass. Only a pass from a base can end exact. Any other may bring the whole volume, and
     /// takes no room for that; the pass after it is short.
     async fn cut(&self, start: Start) -> Result<Pass> {
-        let (point, time) = (self.site.new_id()?, self.site.now());
+        let point = self.site.new_id()?;
+        let time = self.site.now();
         let keeps = if let Start::Base(base) = start { Keeps::ChangesSince(base) } else { Keeps::Nothing };
         self.site.cut(Cut { id: point, time, keeps }).await?;
         // The record may be old. A volume that has become unfinished has ended the session, so this commit fails [P40].

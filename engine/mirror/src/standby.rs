@@ -149,7 +149,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         joining: &[usize],
     ) -> Result<()> {
         for (volume, size) in sizes.iter().enumerate().skip(first).filter(|(at, _)| !joining.contains(at)) {
-            let (changes, mut from) = (self.site.changes(volume, since, None).await?, Some(0));
+            let changes = self.site.changes(volume, since, None).await?;
+            let mut from = Some(0);
             while let Some(start) = from {
                 let (pages, next) = changes.encode_pages(start..size / BLOCK_LEN, PAGES_LEN);
                 self.link.send(Message::Changes { volume, pages }).await?;

@@ -30,7 +30,8 @@ pub async fn attend(site: &impl Site) -> Result<()> {
 
 /// Keeps the content that this site gives up as a snapshot, which is its recovery point until a pass has ended exact.
 async fn follow(site: &impl Site, record: &Mirror) -> Result<()> {
-    let (era, time) = (record.era, site.now());
+    let era = record.era;
+    let time = site.now();
     let point = PointId(hash_of(record.id ^ u128::from(era)));
     site.points().await?;
     let finished = Vec::from_iter(record.owned().filter(|id| !record.roster.unfinished.contains(id)));
@@ -42,7 +43,8 @@ async fn follow(site: &impl Site, record: &Mirror) -> Result<()> {
 
 /// Undoes what the volumes have of an unfinished or a loose pass [P21].
 async fn return_to_recovery(site: &impl Site, record: &Mirror) -> Result<()> {
-    let (before, era) = (site.points().await?, record.era);
+    let before = site.points().await?;
+    let era = record.era;
     let point = record.recovery.map(|recovery| recovery.point).filter(|point| before.has_content(*point));
     match point {
         Some(_) if mutated(Mutation::P21) => {}

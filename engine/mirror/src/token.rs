@@ -124,7 +124,8 @@ mod tests {
         let text = token.to_string();
         assert_eq!(format!(" {}\r\n{}\n", &text[..70], &text[70..]).parse(), Ok(token.clone()));
         assert!(text[..text.len() - 1].parse::<Token>().unwrap_err().text.contains("not all of one"));
-        (token.release.oldest, token.release.newest) = (4, 4);
+        token.release.oldest = 4;
+        token.release.newest = 4;
         assert!(token.to_string().parse::<Token>().unwrap_err().text.contains("upgrade the older site"));
     }
 }

@@ -76,7 +76,8 @@ fn put_runs(frame: &mut Vec<u8>, volume: usize, runs: &[Run]) {
 /// No frame is so long.
 pub fn body_len(head: [u8; HEAD_LEN]) -> Result<usize> {
     let [kind, len @ ..] = head;
-    let (len, is_data) = (u32::from_le_bytes(len) as usize, matches!(kind, DATA | PACKED_DATA));
+    let len = u32::from_le_bytes(len) as usize;
+    let is_data = matches!(kind, DATA | PACKED_DATA);
     if len > if is_data { DATA_LEN_MAX } else { OTHER_LEN_MAX } {
         return Err(Trouble::violation(format!("a frame has {len} bytes")));
     }
@@ -118,7 +119,8 @@ fn decode_binary(kind: u8, body: &[u8]) -> Option<Message> {
 fn take_runs(body: &[u8]) -> Option<(usize, Vec<Run>, &[u8])> {
     let (&[a, b, c, d], rest) = body.split_first_chunk()?;
     let (listed, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes([c, d])) * 10)?;
-    let (mut runs, mut end) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut end = 0;
     for &[start @ .., low, high] in listed.as_chunks::<10>().0 {
         let run = Run { start: u64::from_le_bytes(start), count: u16::from_le_bytes([low, high]).into() };
         let is_next = run.start >= end && run.count > 0;

@@ -272,7 +272,8 @@ fn client_op() -> impl Strategy<Value = ClusterOp> {
     let fields = (volume(), ".{0,9}", member(), any::<u64>(), 0..4);
     fields.prop_map(|(volume, client, by, index, which)| match which {
         0 => {
-            let (tenure, writes) = ((index % 3 > 0).then_some(index), index % 3 > 1);
+            let tenure = (index % 3 > 0).then_some(index);
+            let writes = index % 3 > 1;
             ClusterOp::Attach { volume, client, by, tenure, writes }
         }
         1 => ClusterOp::Evict { volume, client },
@@ -665,7 +666,8 @@ fn a_named_body_is_read_by_releases_that_know_more_or_less() {
         #[serde(default, with = "later")]
         since: Option<String>,
     }
-    let (id, since) = (u128::MAX, Some("2".into()));
+    let id = u128::MAX;
+    let since = Some("2".into());
     let more = encode(&More { id, since }).unwrap();
     assert_eq!(more[0], NAMED);
     assert_eq!(decode(&more), Ok(Less { id }));
@@ -681,7 +683,8 @@ fn a_named_body_is_read_by_releases_that_know_more_or_less() {
 #[test]
 fn the_largest_state_fits_an_envelope_with_names() {
     let mut state = Cluster::pair().state;
-    let (node, volume) = (state.nodes[&NodeId(1)].clone(), state.volumes[&VOL].clone());
+    let node = state.nodes[&NodeId(1)].clone();
+    let volume = state.volumes[&VOL].clone();
     let request = |node: u64, volume, number| {
         let incarnation = Incarnation { boot: u64::MAX, nonce: u64::MAX };
         let request = RequestId { node: NodeId(node), incarnation, volume, number };

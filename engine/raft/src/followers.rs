@@ -57,7 +57,8 @@ mod tests {
     fn r13_a_follower_that_lacks_what_it_has_acknowledged_to_this_leader_is_refused() {
         let run = |boot| Incarnation { boot, nonce: 0 };
         let follower = Sender { cluster: None, node: NodeId(2), store: StoreId(2), incarnation: run(1) };
-        let (leader, mut followers) = (Vote::new_committed(3, 1), Followers::default());
+        let leader = Vote::new_committed(3, 1);
+        let mut followers = Followers::default();
         followers.acknowledged(&follower, leader, 9);
         assert_eq!(
             followers.held(NodeId(2), StoreId(2), Vote::new_committed(4, 1)),

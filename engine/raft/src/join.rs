@@ -235,7 +235,8 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Join
         // The node has not started yet, so it has no incarnation.
         incarnation: Incarnation::default(),
     };
-    let (mut failures, mut refused) = (Vec::new(), None);
+    let mut failures = Vec::new();
+    let mut refused = None;
     for contact in &token.contacts {
         let to = Some((contact.node, contact.store));
         let request = RpcRequest { from: me, to, body: RequestBody::Admin(request.clone()) };

@@ -488,7 +488,8 @@ impl Peers {
             }
             (target.addrs.clone(), target.turn % target.addrs.len().max(1))
         };
-        let (mut what, mut was_refused) = (String::from("its address is not known"), false);
+        let mut what = String::from("its address is not known");
+        let mut was_refused = false;
         for turn in first..first + addrs.len() {
             let addr = &addrs[turn % addrs.len()];
             // Advance the address index before connecting, so that the next call tries the next address even if the
@@ -500,7 +501,9 @@ impl Peers {
                 Ok(Ok(stream)) => {
                     let mut targets = lock(&self.inner.targets);
                     let target = targets.entry(node).or_default();
-                    (target.turn, target.pause, target.retry_at) = (turn, Duration::ZERO, None);
+                    target.turn = turn;
+                    target.pause = Duration::ZERO;
+                    target.retry_at = None;
                     return Ok((stream, addr.clone()));
                 }
                 Ok(Err(e)) => {
@@ -587,7 +590,8 @@ impl RaftClient {
         let mut offset = 0;
         let failure = loop {
             let end = data.len().min(offset + PIECE_LEN);
-            let (is_last, piece) = (end == data.len(), data[offset..end].to_vec());
+            let is_last = end == data.len();
+            let piece = data[offset..end].to_vec();
             let body = RequestBody::SnapshotPiece {
                 vote,
                 meta: meta.clone(),
@@ -658,7 +662,8 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<u64>> {
-        let (leader, before) = (rpc.vote, rpc.prev_log_id.map(|id| id.index));
+        let leader = rpc.vote;
+        let before = rpc.prev_log_id.map(|id| id.index);
         let last = rpc.entries.last().map(|entry| entry.log_id.index);
         if let Some(last) = last {
             self.hold_back(leader, last).await;
@@ -720,7 +725,8 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let (data, last) = (snapshot.snapshot.into_inner(), snapshot.meta.last_log_id);
+        let data = snapshot.snapshot.into_inner();
+        let last = snapshot.meta.last_log_id;
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn pieces_of_one_snapshot_are_joined_and_no_others() {
-        let (old, new) = ((Vote::new(1, 1), None), (Vote::new(2, 2), None));
+        let old = (Vote::new(1, 1), None);
+        let new = (Vote::new(2, 2), None);
         let mut pieces = Pieces::default();
         pieces.add(old, 2, b"cd").unwrap_err();
         pieces.add(old, 0, b"xy").unwrap();

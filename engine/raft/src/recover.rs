@@ -324,7 +324,8 @@ mod tests {
     /// The new cluster gives out the ids of the lost nodes again.
     #[test]
     fn r19_a_new_node_inherits_neither_write_counts_nor_the_fence_time_of_a_lost_node() {
-        let (me, lost) = (NodeId(1), NodeId(2));
+        let me = NodeId(1);
+        let lost = NodeId(2);
         let written = Written { boot: 7, epoch: Epoch(2), writes: 900 };
         let mut machine = AppliedState { state: Cluster::pair().state, ..AppliedState::default() };
         machine.state.written.insert(VOL, [(me, written), (lost, written)].into());
@@ -332,8 +333,10 @@ mod tests {
         let services = &mut machine.state.services;
         let whole = Service { enabled: true, ..Service::default() };
         services.by_name.insert("log@n2".into(), Service { only_on: Some(lost), ..whole.clone() });
-        (services.every_node, services.maintenance) = ([("log".into(), whole)].into(), Some(1));
-        let (cluster, store) = (ClusterId(5), StoreId(6));
+        services.every_node = [("log".into(), whole)].into();
+        services.maintenance = Some(1);
+        let cluster = ClusterId(5);
+        let store = StoreId(6);
         let mut report = RecoverReport {
             old_cluster: None,
             cluster,

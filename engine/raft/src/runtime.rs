@@ -370,7 +370,8 @@ impl TaskSet {
     /// Starts a task.
     pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let handle = spawn(task);
-        let (abort, other) = (handle.abort_handle(), handle.abort_handle());
+        let abort = handle.abort_handle();
+        let other = handle.abort_handle();
         self.tasks.push((abort, handle));
         other
     }

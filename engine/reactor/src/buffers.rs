@@ -182,7 +182,8 @@ impl Buffers {
     /// Copies `len` bytes from offset `start` of the buffer `from` to offset `at` of the buffer `to`.
     pub(super) fn copy(&mut self, from: BufId, start: usize, len: usize, to: BufId, at: usize) {
         assert_ne!(from, to, "copies go from one buffer to another");
-        let (source, target) = (self.address(from, start, len).0, self.address(to, at, len).0);
+        let source = self.address(from, start, len).0;
+        let target = self.address(to, at, len).0;
         self.hashes[to.0 as usize].clear();
         // SAFETY: both ranges were checked, and the memory of two slots in use never overlaps.
         unsafe { std::ptr::copy_nonoverlapping(source.cast_const(), target, len) };
@@ -298,7 +299,8 @@ mod tests {
     #[test]
     fn the_client_bound_is_kept_and_given_back_with_the_buffer() {
         let mut buffers = Buffers::new(0);
-        let (one, other) = (buffers.open_account(), buffers.open_account());
+        let one = buffers.open_account();
+        let other = buffers.open_account();
         assert!(buffers.reserve(one, BUFFER_BYTES_MAX));
         assert!(!buffers.reserve(other, 1));
         let a = buffers.alloc(4096);
@@ -326,8 +328,10 @@ mod tests {
     #[test]
     fn the_memory_of_a_stopped_volume_goes_to_the_others_and_its_limit_does_not() {
         let pool = Rc::new(RefCell::new(MemoryPool::new(0)));
-        let (mut one, mut other) = (Buffers::of(Rc::clone(&pool)), Buffers::of(pool));
-        let (account, buf) = (one.open_account(), one.alloc(4096));
+        let mut one = Buffers::of(Rc::clone(&pool));
+        let mut other = Buffers::of(pool);
+        let account = one.open_account();
+        let buf = one.alloc(4096);
         assert!(one.reserve(account, BUFFER_BYTES_MAX));
         assert_eq!(other.client_bytes_free(), BUFFER_BYTES_MAX);
         let start = one.address(buf, 0, 1).0;

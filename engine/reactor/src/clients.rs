@@ -596,7 +596,8 @@ impl Clients {
             let done = request.front.len - request.rest;
             let len = request.rest.min(if fills { FILL_PIECE_LEN } else { ZERO_PIECE_LEN });
             request.rest -= len;
-            let (offset, fua) = (request.front.offset + done, request.front.fua);
+            let offset = request.front.offset + done;
+            let fua = request.front.fua;
             let op = if fills {
                 let payload = zero_payload(io, self.geometry, ByteRange { offset, len });
                 request.piece = Some(payload.buf);
@@ -607,7 +608,8 @@ impl Clients {
             return Some(ClientRequest { conn, cookie, op, offset, len, fua });
         }
         let request = connection.requests.remove(&cookie).expect("was found just above");
-        let (front, reserved) = (request.front, request.reserved);
+        let front = request.front;
+        let reserved = request.reserved;
         self.meters.answered(&front, io.now.since(request.began), result.is_ok());
         match result {
             Ok(ReplyData::Read { buf, skip, len, zero }) => {

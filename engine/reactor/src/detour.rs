@@ -26,7 +26,8 @@ pub(super) struct LinkUser {
 impl LinkUser {
     /// Moves the batch in `outgoing` to the link, if it is to take the detour. The caller then sends what is left.
     pub(super) fn route(&mut self, outgoing: &mut Outgoing, buffers: &mut Buffers) {
-        let (len, mut links) = (outgoing.queued_len(), self.links.borrow_mut());
+        let len = outgoing.queued_len();
+        let mut links = self.links.borrow_mut();
         if len == 0 {
             return;
         }

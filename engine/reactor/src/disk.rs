@@ -165,7 +165,8 @@ impl DiskOperation {
                 sums_of(wants, buffers.bytes(transfer.span.buf)[..transfer.span.len].chunks(block))
             }
             Self::Edges(edges) => {
-                let (bounce, last_end) = (buffers.bytes(edges.transfer.span.buf), edges.last_end(block));
+                let bounce = buffers.bytes(edges.transfer.span.buf);
+                let last_end = edges.last_end(block);
                 let read =
                     [(edges.head, &bounce[..block]), (edges.tail, &bounce[last_end - block..last_end])];
                 sums_of(wants, read.into_iter().filter(|(edge, _)| *edge > 0).map(|(_, bytes)| bytes))
@@ -357,7 +358,8 @@ impl Disk {
         let data = Object::new(files.data);
         let block = u64::from(files.geometry.block_size());
         let meta = Object::new(files.meta);
-        let (object, its_meta) = ((Rc::clone(&data.file), data.path.clone()), Rc::clone(&meta.file));
+        let object = (Rc::clone(&data.file), data.path.clone());
+        let its_meta = Rc::clone(&meta.file);
         let extender = Extender::new(object, its_meta, files.layout, Arc::clone(&waker));
         let keeper = StoreKeeper::new(files.store_place, Arc::clone(&waker));
         let sums_keeper = SumsKeeper::new(meta.path.clone(), Arc::clone(&waker));
@@ -441,8 +443,10 @@ impl Disk {
         if let Some((id, to)) =
             self.replacing.take_if(|_| !operations.values().any(|running| running.operation.uses_store()))
         {
-            (self.objects.store, self.geometry) = (None, self.geometry.with_store(None));
-            let (meta, layout) = (&self.objects.meta.file, self.writes.layout.grown(&self.geometry));
+            self.objects.store = None;
+            self.geometry = self.geometry.with_store(None);
+            let meta = &self.objects.meta.file;
+            let layout = self.writes.layout.grown(&self.geometry);
             let create = |to| Ok(StoreJob::Create { to, meta: meta.try_clone()?, layout });
             self.keeper.start(id, self.geometry, to.map_or(Ok(StoreJob::Remove), create));
         }

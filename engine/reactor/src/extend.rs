@@ -45,7 +45,9 @@ impl Extender {
     /// Starts the extension. [`Self::poll`] returns the result.
     pub(super) fn start(&mut self, id: DiskOpId, from: u64, to: Geometry, sums: Option<io::Result<OwnedFd>>) {
         assert!(self.to.replace(to).is_none(), "a data object is extended once at a time");
-        let (path, answers, waker) = (self.path.clone(), self.answers.0.clone(), self.waker.clone());
+        let path = self.path.clone();
+        let answers = self.answers.0.clone();
+        let waker = self.waker.clone();
         let meta_len = self.layout.grown(&to).file_len();
         let run = move |data: File, meta: File| {
             let sums = sums.map_or(Ok(()), |sums| reserve_sums(&sums?.into(), sums_file_len(to.blocks())));
@@ -147,8 +149,10 @@ mod tests {
         let (woken, wakes) = channel();
         let wake = move || woken.send(()).unwrap();
         let of_size = |size| Geometry::new(size, 4096, 1 << 16).unwrap();
-        let (data, meta) = (Rc::new(OwnedFd::from(file())), tempfile::tempfile().unwrap());
-        let (layout, read) = (Layout::new(&of_size(SIZE)), meta.try_clone().unwrap());
+        let data = Rc::new(OwnedFd::from(file()));
+        let meta = tempfile::tempfile().unwrap();
+        let layout = Layout::new(&of_size(SIZE));
+        let read = meta.try_clone().unwrap();
         let mut extender =
             Extender::new((data, "v.data".into()), Rc::new(meta.into()), layout, Arc::new(wake));
         assert!(extender.poll().is_none());

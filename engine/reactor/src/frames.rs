@@ -45,7 +45,8 @@ pub(super) fn whole_frame(
         BodyLen::None => (0, with_inline(header, Vec::new())?),
         BodyLen::Inline(len) => (len, with_inline(header, body(len)?.to_vec())?),
         BodyLen::Bulk(len) => {
-            let (content, buf) = (body(len)?, buffers.alloc(len as usize));
+            let content = body(len)?;
+            let buf = buffers.alloc(len as usize);
             buffers.bytes_mut(buf).copy_from_slice(content);
             (len, with_content(header, buf, version, buffers)?)
         }

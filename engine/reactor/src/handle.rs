@@ -201,7 +201,8 @@ impl Shared {
     /// Takes everything in the mailbox.
     pub(super) fn take(&self) -> VecDeque<VolumeCommand> {
         let mut mailbox = lock(&self.mailbox);
-        (mailbox.clients, mailbox.is_idle) = (0, false);
+        mailbox.clients = 0;
+        mailbox.is_idle = false;
         std::mem::take(&mut mailbox.commands)
     }
 

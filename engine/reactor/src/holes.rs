@@ -90,7 +90,8 @@ impl Searcher {
     fn make_thread(&self) -> Option<Sender<HoleSearch>> {
         let (jobs, queue) = channel::<HoleSearch>();
         let block = self.block;
-        let (answers, waker) = (self.answers.0.clone(), Arc::clone(&self.waker));
+        let answers = self.answers.0.clone();
+        let waker = Arc::clone(&self.waker);
         let search = |file: OwnedFd| {
             move || {
                 let trusted = is_trusted(&file);
@@ -184,7 +185,8 @@ impl<S: Fn(SeekFrom) -> Result<Option<u64>, rustix::io::Errno>> Holes<S> {
     /// Advances to the end of the hole or data at the current offset: by at least one block, and at most to `end` (a
     /// block boundary). Returns true for a hole.
     fn go_on(&mut self, end: u64) -> bool {
-        let (begin, readable) = (self.at, self.size / self.block * self.block);
+        let begin = self.at;
+        let readable = self.size / self.block * self.block;
         // A block that holds any data counts as data, and so does a block for which the seek fails.
         let data = match (self.seek)(SeekFrom::Data(begin)) {
             Ok(Some(at)) => at / self.block * self.block,

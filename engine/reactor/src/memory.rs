@@ -98,7 +98,8 @@ impl Arena {
         if len > ARENA_BUFFER_MAX {
             return None;
         }
-        let (first, second) = (&mut self.small, &mut self.large);
+        let first = &mut self.small;
+        let second = &mut self.large;
         let (first, second) = if len < HUGE_MIN { (first, second) } else { (second, first) };
         let start = cut(first, len).or_else(|| cut(second, len))?;
         let piece = Some(u16::try_from(start / PIECE_LEN).expect("an arena of fewer than 2^16 pieces"));

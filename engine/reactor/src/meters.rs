@@ -140,7 +140,8 @@ pub(super) struct Stopwatch {
 
 impl Stopwatch {
     pub(super) fn new(meters: Arc<Meters>) -> Self {
-        let (writes, flushes) = (vec![None; WRITES_TIMED], vec![None; FLUSHES_TIMED]);
+        let writes = vec![None; WRITES_TIMED];
+        let flushes = vec![None; FLUSHES_TIMED];
         Self { meters, writes: Unacknowledged(writes), flushes: Unacknowledged(flushes) }
     }
 
@@ -192,7 +193,9 @@ mod tests {
     use super::*;
 
     fn write(seq: u64) -> PeerMsg {
-        let (blocks, missing, config) = (BlockRange::between(0, 1), SlotSet(0), LogIndex(1));
+        let blocks = BlockRange::between(0, 1);
+        let missing = SlotSet(0);
+        let config = LogIndex(1);
         PeerMsg::Zero { reign: Reign(1), seq: WriteSeq(seq), blocks, durable: false, missing, config }
     }
 
@@ -224,7 +227,8 @@ mod tests {
     fn a_slow_write_keeps_its_place_until_its_session_ends() {
         let meters = Arc::new(Meters::default());
         let mut watch = Stopwatch::new(Arc::clone(&meters));
-        let (places, now) = (WRITES_TIMED as u64, Nanos(500));
+        let places = WRITES_TIMED as u64;
+        let now = Nanos(500);
         watch.sent(Nanos(0), &write(1));
         watch.sent(Nanos(0), &write(2));
         watch.sent(now, &write(1 + places));

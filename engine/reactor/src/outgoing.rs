@@ -114,7 +114,8 @@ impl OutgoingMessage {
     }
 
     fn point_at_parts(&mut self, buffers: &Buffers) {
-        let (mut skip, mut room) = (self.skip, SEND_LEN_MAX);
+        let mut skip = self.skip;
+        let mut room = SEND_LEN_MAX;
         for part in self.parts[self.next..].iter().take(PARTS_MAX) {
             let start: *const u8 = match *part {
                 Segment::Head { start, len } => self.head[start..start + len].as_ptr(),
@@ -137,7 +138,8 @@ impl OutgoingMessage {
             return Ok(());
         }
         for _ in 0..RECORDS_MAX {
-            let (mut skip, mut room) = (self.skip, PLAIN_LEN_MAX);
+            let mut skip = self.skip;
+            let mut room = PLAIN_LEN_MAX;
             records.seal(&mut self.sealed, |out| {
                 for part in &self.parts[self.next..] {
                     let bytes = match *part {
@@ -146,7 +148,8 @@ impl OutgoingMessage {
                     };
                     let len = bytes.len().min(room);
                     out.extend_from_slice(&bytes[..len]);
-                    (skip, room) = (0, room - len);
+                    skip = 0;
+                    room = room - len;
                     if room == 0 {
                         break;
                     }

@@ -81,7 +81,8 @@ where
         registered_bytes: options.registered_bytes,
         reactors_max: options.reactors_max.map_or(*PROCESSORS, NonZero::get),
     };
-    let (name, (ready, started)) = (options.name.clone(), sync_channel(1));
+    let name = options.name.clone();
+    let (ready, started) = sync_channel(1);
     let mut reactors = lock(&REACTORS);
     let reactor = choose(&mut reactors, kind, &name)?;
     let inbox = Arc::clone(&reactor.inbox);
@@ -119,16 +120,19 @@ fn choose<'r>(
 /// The reactor that `name` points to, or else the next one that has at most half as many `volumes` again as the
 /// emptiest reactor.
 fn number_for(name: &str, volumes: &[usize]) -> usize {
-    let (home, least) =
-        (crc32fast::hash(name.as_bytes()) as usize, volumes.iter().copied().min().unwrap_or(0));
+    let home = crc32fast::hash(name.as_bytes()) as usize;
+    let least = volumes.iter().copied().min().unwrap_or(0);
     let mut from_home = (0..volumes.len()).map(|step| (home + step) % volumes.len());
     from_home.find(|number| volumes[*number] <= least + least / 2).expect("the emptiest reactor has room")
 }
 
 fn start(kind: Kind, number: usize) -> Result<Running, ReactorError> {
-    let (inbox, (arrivals, arriving)) = (Arc::new(Inbox::new()?), channel());
+    let inbox = Arc::new(Inbox::new()?);
+    let (arrivals, arriving) = channel();
     let (ready, started) = sync_channel(1);
-    let (own, entries, registered_bytes) = (Arc::clone(&inbox), kind.ring_entries, kind.registered_bytes);
+    let own = Arc::clone(&inbox);
+    let entries = kind.ring_entries;
+    let registered_bytes = kind.registered_bytes;
     let run = move || {
         let for_left = Arc::clone(&own);
         let left = Box::new(move || release(&for_left, 1));
@@ -176,7 +180,8 @@ mod tests {
             (volume, number)
         });
         let placed = placed.collect();
-        let (least, most) = (volumes.iter().min().unwrap(), volumes.iter().max().unwrap());
+        let least = volumes.iter().min().unwrap();
+        let most = volumes.iter().max().unwrap();
         assert!(*most <= least + least / 2 + 1, "{volumes:?}");
         placed
     }
@@ -184,7 +189,8 @@ mod tests {
     #[test]
     fn two_nodes_mostly_agree_on_a_volumes_reactor_in_whatever_order_they_start() {
         for (volumes, reactors) in [(32, 2), (1000, 16)] {
-            let (here, there) = (place(0..volumes, reactors), place((0..volumes).rev(), reactors));
+            let here = place(0..volumes, reactors);
+            let there = place((0..volumes).rev(), reactors);
             let same = here.iter().filter(|(volume, number)| there[volume] == **number).count();
             assert!(same * 4 >= volumes * 3, "{same} of {volumes}");
         }

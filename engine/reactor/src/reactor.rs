@@ -106,9 +106,11 @@ impl Reactor {
     }
 
     fn turns(&mut self) -> std::io::Result<()> {
-        let (mut done, mut woken) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut woken = Vec::new();
         let mut reaped = boot_time();
-        let (links, queues) = (Rc::clone(&self.links), Rc::clone(&self.queues));
+        let links = Rc::clone(&self.links);
+        let queues = Rc::clone(&self.queues);
         let of_links = links.borrow().io.owner();
         while self.arrivals.is_some() || links.borrow().io.in_kernel() + queues.borrow().io.in_kernel() > 0 {
             let quiet = self.serve(reaped) + links.borrow_mut().flush();
@@ -223,7 +225,11 @@ impl Reactor {
         if self.seats.len() <= owner {
             self.seats.resize_with(owner + 1, || None);
         }
-        let (done, is_woken, is_ready, rests, timer) = (Vec::new(), true, false, true, None);
+        let done = Vec::new();
+        let is_woken = true;
+        let is_ready = false;
+        let rests = true;
+        let timer = None;
         self.seats[owner] = Some(Seat { tenant, done, is_woken, is_ready, rests, timer, ping: None });
         self.seated += 1;
         self.make_ready(owner);
@@ -239,12 +245,14 @@ impl Reactor {
         while let Some(&(at, owner)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, owner));
             if let Some(seat) = self.make_ready(owner) {
-                (seat.timer, seat.is_woken) = (None, true);
+                seat.timer = None;
+                seat.is_woken = true;
             }
         }
         while let Some(owner) = self.roster.take(now) {
             if let Some(seat) = self.make_ready(owner) {
-                (seat.ping, seat.is_woken) = (None, true);
+                seat.ping = None;
+                seat.is_woken = true;
             }
         }
         self.links.borrow_mut().check(now);

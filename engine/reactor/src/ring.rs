@@ -501,7 +501,8 @@ impl Io {
         deadline: Option<Nanos>,
         out: &mut Vec<RingCompletion>,
     ) -> io::Result<()> {
-        let (mut ring, want) = (self.ring.borrow_mut(), 1 + quiet);
+        let mut ring = self.ring.borrow_mut();
+        let want = 1 + quiet;
         let timeout = deadline.and_then(|at| ring.limit(want, at));
         ring.submit_and_wait(want, timeout)?;
         ring.reap(out);
@@ -511,7 +512,8 @@ impl Io {
     /// Reads from `file` at byte `at` into a span.
     pub(super) fn read(&mut self, file: &Rc<OwnedFd>, span: Span, at: u64, token: RingToken) {
         let (start, piece) = self.buffers.address(span.buf, span.start, span.len);
-        let (fd, len) = (types::Fd(file.as_raw_fd()), span_len(span));
+        let fd = types::Fd(file.as_raw_fd());
+        let len = span_len(span);
         let entry = if let Some(index) = self.ring.borrow_mut().index_of(piece) {
             opcode::ReadFixed::new(fd, start, len, index).offset(at).build()
         } else {
@@ -524,7 +526,8 @@ impl Io {
     /// storage.
     pub(super) fn write(&mut self, file: &Rc<OwnedFd>, span: Span, at: u64, durable: bool, token: RingToken) {
         let (start, piece) = self.buffers.address(span.buf, span.start, span.len);
-        let (fd, len) = (types::Fd(file.as_raw_fd()), span_len(span));
+        let fd = types::Fd(file.as_raw_fd());
+        let len = span_len(span);
         let flags = if durable { libc::RWF_DSYNC } else { 0 };
         let start = start.cast_const();
         let entry = if let Some(index) = self.ring.borrow_mut().index_of(piece) {
@@ -570,7 +573,8 @@ impl Io {
         token: RingToken,
     ) {
         let flags = libc::MSG_NOSIGNAL | if all { libc::MSG_WAITALL } else { 0 };
-        let (fd, header) = (types::Fd(socket.as_raw_fd()), message.prepare(&self.buffers));
+        let fd = types::Fd(socket.as_raw_fd());
+        let header = message.prepare(&self.buffers);
         // A plain send spares the kernel the import of a header and its vector.
         let entry = match message.single_part() {
             Some((start, len)) => opcode::Send::new(fd, start, len).flags(flags).build(),
@@ -624,7 +628,8 @@ impl Io {
     pub(super) fn submit(&mut self) -> rustix::io::Result<usize> {
         let mut ring = self.ring.borrow_mut();
         ring.submit_and_wait(0, None).map_err(|_| rustix::io::Errno::IO)?;
-        let (behind, queue) = (ring.backlog.len(), ring.uring.submission());
+        let behind = ring.backlog.len();
+        let queue = ring.uring.submission();
         Ok((queue.capacity() - queue.len()).saturating_sub(behind))
     }
 

@@ -39,7 +39,8 @@ impl Roster {
     pub(super) fn take(&mut self, now: Nanos) -> Option<Owner> {
         self.deadline().filter(|at| *at <= now)?;
         if self.round_ends <= now {
-            (self.round_ends, self.left) = (now.after(ROUND), PINGS_MAX);
+            self.round_ends = now.after(ROUND);
+            self.left = PINGS_MAX;
         }
         self.left -= 1;
         self.due.pop_first().map(|(_, owner)| owner)
@@ -54,7 +55,9 @@ mod tests {
 
     /// Runs idle volumes for 1,000 s. Returns the reactor's wake-ups, and the fewest pings that a volume has sent.
     fn idle(volumes: usize) -> (usize, usize) {
-        let (mut roster, mut pings, mut wake_ups) = (Roster::default(), vec![0; volumes], 0);
+        let mut roster = Roster::default();
+        let mut pings = vec![0; volumes];
+        let mut wake_ups = 0;
         let start = |owner: usize| Nanos(0).after(INTERVAL * owner as u32 / volumes as u32);
         (0..volumes).for_each(|owner| roster.set(owner, None, Some(start(owner))));
         while let Some(now) = roster.deadline().filter(|at| *at < Nanos(0).after(100 * INTERVAL)) {

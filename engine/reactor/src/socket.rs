@@ -118,7 +118,8 @@ impl Socket {
         (buf, result, more): (BufId, i32, bool),
         closed: &str,
     ) -> Result<ReceiveResult, Broken> {
-        (self.receiving, self.more) = (false, more);
+        self.receiving = false;
+        self.more = more;
         let refused = |error: &TlsError| Broken { reason: error.to_string(), refusal: error.reason() };
         if let Some(error) = &self.given_up {
             return Err(refused(error));
@@ -278,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_socket_of_kernel_tls_sends_no_more_once_its_key_is_spent() {
-        let (mut io, (here, mut there)) = (Io::new(8, 0).unwrap(), UnixStream::pair().unwrap());
+        let mut io = Io::new(8, 0).unwrap();
+        let (here, mut there) = UnixStream::pair().unwrap();
         let mut socket = Socket::new(&mut io, Channel { fd: here.into(), protection: Protection::Kernel });
         socket.key_left = 4;
         socket.outgoing.push_head(|out| out.extend_from_slice(b"last"));

@@ -68,7 +68,8 @@ impl Staging {
         assert!(len <= self.len(), "consumed {len} of {} bytes", self.len());
         self.start += len;
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
     }
 
@@ -96,7 +97,8 @@ impl Staging {
     pub(super) fn room(&mut self, buffers: &mut Buffers, most: usize) -> Span {
         if self.end + most / 4 > most {
             buffers.bytes_mut(self.buf).copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         assert!(self.end < most, "a header never fills the staging buffer");
         let room = most - self.end;
@@ -118,7 +120,8 @@ impl Staging {
         if self.sealed.end + most / 4 > most {
             let bytes = buffers.bytes_mut(self.buf);
             bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
             bytes.copy_within(self.sealed.clone(), self.end);
             self.sealed = self.end..self.end + self.sealed.len();
         }

@@ -84,7 +84,9 @@ impl StoreKeeper {
     /// Starts a job. `job` is an error if a descriptor could not be copied for it.
     pub(super) fn start(&mut self, id: DiskOpId, geometry: Geometry, job: io::Result<StoreJob>) {
         assert!(!std::mem::replace(&mut self.is_busy, true), "one job on the store at a time");
-        let (place, answers, waker) = (self.place.clone(), self.answers.0.clone(), self.waker.clone());
+        let place = self.place.clone();
+        let answers = self.answers.0.clone();
+        let waker = self.waker.clone();
         let work = move || {
             let answer = match job.and_then(|job| run(&place, &geometry, job)) {
                 Ok((result, opened, ready)) => {

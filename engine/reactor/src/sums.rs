@@ -39,7 +39,9 @@ impl SumsKeeper {
     pub(super) fn start(&mut self, id: DiskOpId, part: Part, job: SumsJob) {
         self.jobs += 1;
         let answers = &self.answers.get_or_insert_with(channel).0;
-        let (path, sender, waker) = (sums_path(&self.meta, part), answers.clone(), self.waker.clone());
+        let path = sums_path(&self.meta, part);
+        let sender = answers.clone();
+        let waker = self.waker.clone();
         let work = move || {
             let result = match job {
                 SumsJob::Create { len, head, fill } => {

@@ -179,12 +179,15 @@ impl<C: Core> Volume<C> {
         let has_rested = std::mem::replace(&mut self.rests, self.core.is_idle());
         if has_rested && !self.rests && !woken {
             // The request is submitted first. A decisive change of the status follows in the next turn.
-            (self.woke, self.board.at, self.board.touched) = (now, now, true);
+            self.woke = now;
+            self.board.at = now;
+            self.board.touched = true;
         } else {
             self.publish(now, self.rests);
         }
         let awake = self.woke.after(WAKING_TIME);
-        let (of_core, others) = (self.core.poll_deadline(), self.other_deadline());
+        let of_core = self.core.poll_deadline();
+        let others = self.other_deadline();
         self.due = Nanos::earlier(of_core, others).map(|due| due.max(awake));
         if mutated(Mutation::R27) {
             self.began = boot_time();
@@ -449,7 +452,8 @@ impl<C: Core> Volume<C> {
             }
         }
         self.settle();
-        let (snapshot, spares) = (client.snapshot, client.spares);
+        let snapshot = client.snapshot;
+        let spares = client.spares;
         if let Some(conn) = self.clients.add(&mut self.io, client) {
             snapshot.into_iter().for_each(|id| self.copier.open_reader(conn, id));
             spares.into_iter().for_each(|id| self.copier.spare(conn, id));

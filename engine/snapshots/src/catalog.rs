@@ -95,13 +95,18 @@ impl Reader<'_> {
     }
 
     fn record(&mut self) -> Option<Record> {
-        let (number, id) = (self.u32()?, PointId(u128::from_le_bytes(self.array()?)));
-        let (time, size, group) = (self.u64()?, self.u64()?, u16::from_le_bytes(self.array()?));
-        let (set, [kind, origin, name_len]) = (self.set()?, self.array()?);
+        let number = self.u32()?;
+        let id = PointId(u128::from_le_bytes(self.array()?));
+        let time = self.u64()?;
+        let size = self.u64()?;
+        let group = u16::from_le_bytes(self.array()?);
+        let set = self.set()?;
+        let [kind, origin, name_len] = self.array()?;
         let is_pinned = kind & PINNED != 0;
         let [kind, origin, name_len] = [kind & !PINNED, origin, name_len].map(usize::from);
         let name = std::str::from_utf8(self.0.split_off(..name_len)?).ok()?.to_owned();
-        let (origin, kind) = (*ORIGINS.get(origin)?, *KINDS.get(kind)?);
+        let origin = *ORIGINS.get(origin)?;
+        let kind = *KINDS.get(kind)?;
         let point = Point { id, name, time, origin, group, kind, size, is_pinned };
         let is_valid =
             (1..=NAME_LEN_MAX).contains(&name_len) && size <= VOLUME_SIZE_MAX && size.is_multiple_of(BLOCK);
@@ -177,12 +182,18 @@ impl Catalog {
     #[must_use]
     pub fn decode(bytes: &[u8], store: u64) -> Option<Self> {
         let mut head = Reader(bytes);
-        let (magic, crc, len) = (head.array()?, head.u32()?, head.u32()? as usize);
+        let magic = head.array()?;
+        let crc = head.u32()?;
+        let len = head.u32()? as usize;
         let body = bytes.get(HEAD_LEN..len).filter(|body| magic == MAGIC && crc == checksum(store, body))?;
         let mut from = Reader(body);
-        let (version, chunk, next_number) = (from.u32()?, from.u32()?, from.u32()?);
-        let (rollback, count) = (Some(from.u32()?).filter(|number| *number != 0), from.u32()? as usize);
-        let (sequence, tail) = (from.u64()?, from.set()?);
+        let version = from.u32()?;
+        let chunk = from.u32()?;
+        let next_number = from.u32()?;
+        let rollback = Some(from.u32()?).filter(|number| *number != 0);
+        let count = from.u32()? as usize;
+        let sequence = from.u64()?;
+        let tail = from.set()?;
         let is_chunk = chunk.is_power_of_two() && (CHUNK_LEN.0..=CHUNK_LEN.1).contains(&chunk);
         if !(1..=2).contains(&version)
             || !is_chunk

@@ -42,7 +42,8 @@ impl ChangeSet {
 
     /// Adds a run of blocks.
     pub fn insert(&mut self, run: Run) {
-        let (mut at, end) = (run.start.max(self.all_below), run.start + run.count);
+        let mut at = run.start.max(self.all_below);
+        let end = run.start + run.count;
         if run.start <= self.all_below && run.count >= PAGE_BITS {
             self.all_below = self.all_below.max(end);
             return;
@@ -111,7 +112,8 @@ impl ChangeSet {
             let below = self.all_below.saturating_sub(base + at as u64 * 64).min(64);
             *word |= u64::MAX.checked_shr(64 - below as u32).unwrap_or(0);
         }
-        let (mut runs, mut at) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut at = 0;
         while let Some(start) = next_in(&page, at, true).filter(|_| runs.len() <= PAGE_RUNS_MAX) {
             at = next_in(&page, start, false).unwrap_or(PAGE_BITS);
             runs.push([start as u16, (at - start - 1) as u16]);
@@ -131,7 +133,8 @@ impl ChangeSet {
     /// block from which a further call has to go on.
     #[must_use]
     pub fn encode_pages(&self, blocks: std::ops::Range<u64>, len: usize) -> (Vec<u8>, Option<u64>) {
-        let (mut bytes, mut from) = (Vec::new(), blocks.start);
+        let mut bytes = Vec::new();
+        let mut from = blocks.start;
         while self.next_changed(from).is_some_and(|block| block < blocks.end) {
             if bytes.len() >= len {
                 return (bytes, Some(from));
@@ -154,7 +157,8 @@ impl ChangeSet {
     pub fn decode_page<'a>(&mut self, bytes: &'a [u8], blocks: u64) -> Option<&'a [u8]> {
         let (number, bytes) = bytes.split_first_chunk()?;
         let (runs, bytes) = bytes.split_first_chunk()?;
-        let (number, runs) = (u64::from(u32::from_le_bytes(*number)), u16::from_le_bytes(*runs));
+        let number = u64::from(u32::from_le_bytes(*number));
+        let runs = u16::from_le_bytes(*runs);
         let base = Some(number * PAGE_BITS).filter(|base| *base < blocks)?;
         let (body, rest) =
             bytes.split_at_checked(if runs == 0 { 8 * PAGE_WORDS } else { 4 * usize::from(runs) })?;
@@ -166,8 +170,8 @@ impl ChangeSet {
             return Some(rest);
         }
         for &[a, b, c, d] in body.as_chunks().0 {
-            let (start, count) =
-                (u64::from(u16::from_le_bytes([a, b])), u64::from(u16::from_le_bytes([c, d])) + 1);
+            let start = u64::from(u16::from_le_bytes([a, b]));
+            let count = u64::from(u16::from_le_bytes([c, d])) + 1;
             if start + count > PAGE_BITS {
                 return None;
             }

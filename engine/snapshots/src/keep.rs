@@ -94,7 +94,8 @@ impl Shared {
         });
         let pieces = self.read_old(ranges, chunk_len).await;
 
-        let (mut old, mut blank) = (Vec::<(u64, Kind, &[u8])>::new(), Vec::new());
+        let mut old = Vec::<(u64, Kind, &[u8])>::new();
+        let mut blank = Vec::new();
         for (offset, bytes) in &pieces {
             let Some(bytes) = bytes else {
                 old.push((offset / chunk_len, Kind::Unreadable, &[]));

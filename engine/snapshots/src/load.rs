@@ -38,7 +38,8 @@ impl Shared {
         self.settle().await;
         // If the catalog names no snapshot, clients need not wait for the table.
         self.with(|state| {
-            (state.layout.chunk, state.next_number) = (catalog.chunk.into(), catalog.next_number);
+            state.layout.chunk = catalog.chunk.into();
+            state.next_number = catalog.next_number;
             state.loaded = Loaded::Catalog;
             state.table.resize(state.layout.slots());
             state.follow_points();

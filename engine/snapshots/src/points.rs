@@ -169,7 +169,8 @@ impl Shared {
         }
         let set = self.store_union(changed, &[earlier]).await;
         let kind = if keeps_content { PointKind::Snapshot } else { PointKind::Bookmark };
-        let (size, is_pinned) = (view.volume_size, is_pinned && keeps_content);
+        let size = view.volume_size;
+        let is_pinned = is_pinned && keeps_content;
         let point = Point { id, name, time, origin, group, kind, size, is_pinned };
         self.commit(|_, catalog| {
             catalog.records.push(Record { number, point, set });
@@ -179,7 +180,8 @@ impl Shared {
         .await;
         // Only now that the point has the earlier changes may the change map forget them [P11].
         self.with(|state| {
-            (state.new_snapshot, state.new_set) = (None, None);
+            state.new_snapshot = None;
+            state.new_set = None;
             let later = state.since_cut.take().filter(|_| !mutated(Mutation::P11)).unwrap_or_default();
             if state.view.repairs == view.repairs {
                 state.actions.push_back(Action::ReplaceChanges(later.runs(0).collect()));
@@ -201,8 +203,8 @@ impl Shared {
     pub(crate) async fn delete(&self, id: PointId, keep_bookmark: bool) -> Outcome {
         let (at, sets) = self.with(|state| {
             no_rollback(state)?;
-            let (records, at) =
-                (&state.catalog.records, state.catalog.find(id).ok_or(SnapshotError::NotFound)?);
+            let records = &state.catalog.records;
+            let at = state.catalog.find(id).ok_or(SnapshotError::NotFound)?;
             let next = records.get(at + 1).map_or(state.catalog.tail, |next| next.set);
             Ok((at, [records[at].set, next]))
         })?;
@@ -214,7 +216,8 @@ impl Shared {
         self.commit(|_, catalog| {
             if keep_bookmark {
                 let point = &mut catalog.records[at].point;
-                (point.kind, point.is_pinned) = (PointKind::Bookmark, false);
+                point.kind = PointKind::Bookmark;
+                point.is_pinned = false;
             } else {
                 catalog.records.remove(at);
                 *catalog.records.get_mut(at).map_or(&mut catalog.tail, |next| &mut next.set) = merged;
@@ -249,7 +252,8 @@ impl Shared {
         })?;
         self.commit(|_, catalog| {
             let point = &mut catalog.records[at].point;
-            (point.name, point.origin) = (name, origin);
+            point.name = name;
+            point.origin = origin;
             point.is_pinned &= origin != Origin::Mirror;
             Some(())
         })
@@ -278,9 +282,10 @@ impl Shared {
     /// The blocks that were written between two points, or since a point.
     pub(crate) async fn compare(&self, since: PointId, until: Option<PointId>) -> Outcome {
         let (sets, size) = self.with(|state| {
-            let (catalog, find) =
-                (&state.catalog, |id| state.catalog.find(id).ok_or(SnapshotError::NotFound));
-            let (from, to) = (find(since)?, until.map(find).transpose()?);
+            let catalog = &state.catalog;
+            let find = |id| state.catalog.find(id).ok_or(SnapshotError::NotFound);
+            let from = find(since)?;
+            let to = until.map(find).transpose()?;
             let between = catalog.records.get(from + 1..to.map_or(catalog.records.len(), |to| to + 1));
             let sets = between.ok_or(SnapshotError::WrongOrder)?.iter().map(|record| record.set);
             let sets: Vec<_> = sets.chain(to.is_none().then_some(catalog.tail)).collect();

@@ -37,7 +37,8 @@ struct Piece {
 
 /// Where snapshot `number` has `len` bytes at `offset`.
 fn pieces(state: &State, number: u32, offset: u64, len: u64) -> Vec<Piece> {
-    let (chunk_len, mut pieces) = (state.layout.chunk, Vec::<Piece>::new());
+    let chunk_len = state.layout.chunk;
+    let mut pieces = Vec::<Piece>::new();
     for chunk in state.layout.chunks(offset, len) {
         let source = match state.table.find(chunk, number) {
             None => Source::Live,
@@ -45,7 +46,8 @@ fn pieces(state: &State, number: u32, offset: u64, len: u64) -> Vec<Piece> {
             Some((_, Kind::Zeroes | Kind::Stretch)) => Source::Zeroes,
             Some(_) => Source::Unreadable,
         };
-        let (start, end) = (offset.max(chunk * chunk_len), (offset + len).min((chunk + 1) * chunk_len));
+        let start = offset.max(chunk * chunk_len);
+        let end = (offset + len).min((chunk + 1) * chunk_len);
         match pieces.last_mut() {
             Some(last) if last.source == source => last.len += end - start,
             _ => pieces.push(Piece { offset: start, len: end - start, source }),
@@ -159,7 +161,8 @@ impl Shared {
     /// The holes of a snapshot: the chunks that were kept as zeroes, and the live volume's holes where none was kept.
     async fn snapshot_extents(&self, number: u32, offset: u64, len: u64, max: usize) -> Vec<Extent> {
         let len = len.min(self.with(|state| state.layout.chunk) * EXTENTS_CHUNKS_MAX);
-        let (mut at, mut extents) = (offset, Vec::<Extent>::new());
+        let mut at = offset;
+        let mut extents = Vec::<Extent>::new();
         for live in self.extents(offset, len, EXTENTS_MAX).await {
             for piece in self.with(|state| pieces(state, number, at, live.len)) {
                 let hole = piece.source == Source::Zeroes || piece.source == Source::Live && live.hole;

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_repeated_write_does_not_undo_a_later_one() {
-        let (mut repeats, now) = (Repeats::default(), Nanos(0));
+        let mut repeats = Repeats::default();
+        let now = Nanos(0);
         repeats.keep(Cookie(1), 10, vec![1; 4], true, now);
         repeats.keep(Cookie(2), 12, vec![2; 4], true, now);
         assert!(repeats.answered(Cookie(1), true, now) && !repeats.answered(Cookie(2), false, now));

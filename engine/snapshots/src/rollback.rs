@@ -52,7 +52,8 @@ impl Shared {
     /// Carries out the rollback that is on record, if there is one.
     pub(crate) async fn roll_back(&self) {
         let Some(target) = self.with(|state| state.catalog.rollback_target().cloned()) else { return };
-        let (number, size) = (target.number, target.point.size);
+        let number = target.number;
+        let size = target.point.size;
         if target.point.kind != PointKind::Snapshot {
             return self.give_up().await;
         }
@@ -69,7 +70,8 @@ impl Shared {
         for offset in (size..volume_size).step_by(ROUND_LEN_MAX as usize) {
             self.restore(&[(offset, ROUND_LEN_MAX.min(volume_size - offset), None)]).await;
         }
-        let (mut slot, mut unreadable_bytes) = (0, 0);
+        let mut slot = 0;
+        let mut unreadable_bytes = 0;
         while slot < self.with(|state| state.table.end()) {
             let mut round = Vec::new();
             for (offset, len) in self.next_round(&mut slot, number, size) {
@@ -104,10 +106,12 @@ impl Shared {
         let Ok(Answer::Changes(changes)) = self.compare(target.point.id, None).await else {
             return self.give_up().await;
         };
-        let (layout, size) = (self.with(|state| state.layout), target.point.size);
+        let layout = self.with(|state| state.layout);
+        let size = target.point.size;
         let mut from = 0;
         while from < size {
-            let (mut chunks, mut looks) = (Vec::new(), 0);
+            let mut chunks = Vec::new();
+            let mut looks = 0;
             while from < size
                 && looks < ROUND_SLOTS_MAX
                 && (chunks.len() as u64) < ROUND_LEN_MAX / layout.chunk
@@ -121,7 +125,8 @@ impl Shared {
                 if let Some((_, Kind::Stretch)) = self.with(|state| state.table.find(chunk, target.number)) {
                     chunks.push(chunk);
                 }
-                (from, looks) = ((chunk + 1) * layout.chunk, looks + 1);
+                from = (chunk + 1) * layout.chunk;
+                looks = looks + 1;
             }
             let round = layout.ranges(chunks.into_iter(), size);
             self.with(|state| state.rolled_back.1 += round.iter().map(|(_, len)| len).sum::<u64>());
@@ -133,7 +138,8 @@ impl Shared {
     /// The next ranges of the volume that snapshot `number` has in the store, from `slot` on.
     fn next_round(&self, slot: &mut u32, number: u32, size: u64) -> Vec<(u64, u64)> {
         self.with(|state| {
-            let (mut ranges, mut total) = (Vec::<(u64, u64)>::new(), 0);
+            let mut ranges = Vec::<(u64, u64)>::new();
+            let mut total = 0;
             let end = state.table.end().min(*slot + ROUND_SLOTS_MAX);
             while *slot < end && total < ROUND_LEN_MAX {
                 let entry = state.table.entry(*slot);

@@ -215,7 +215,9 @@ impl Session {
     pub(crate) fn pump(&mut self, host: &mut Host<'_>, store: Store, volume_size: u64, has_store_2: bool) {
         let turn = {
             let mut state = self.shared.borrow();
-            (state.layout.store, state.deadline, state.has_store_2) = (store, None, has_store_2);
+            state.layout.store = store;
+            state.deadline = None;
+            state.has_store_2 = has_store_2;
             if state.loaded == Loaded::All && state.table.slots != state.layout.slots() {
                 let slots = state.layout.slots();
                 state.table.resize(slots);
@@ -223,7 +225,8 @@ impl Session {
             }
             let bad = host.engine.bad_blocks();
             if bad != state.bad {
-                (state.bad, state.inventory) = (bad, None);
+                state.bad = bad;
+                state.inventory = None;
             }
             while let Some((cookie, Write { offset, bytes, fua, .. })) = state.repeats.next(host.now) {
                 act(&mut state, host, Action::Request { cookie, offset, work: Work::Write { bytes, fua } });
@@ -234,7 +237,8 @@ impl Session {
         let mut has_moved = !self.tasks.is_empty() || !self.shared.borrow().waiting.is_empty();
         while has_moved {
             self.shared.with(|state| {
-                let (may_cut, repairs) = (host.engine.may_cut(), host.engine.repairs());
+                let may_cut = host.engine.may_cut();
+                let repairs = host.engine.repairs();
                 let is_asked = state.holds > 0 || state.is_commanded;
                 let writing_since = if is_asked { host.engine.writing_since() } else { None };
                 let is_quiet = state.holds > 0 && writing_since.is_none();
@@ -366,7 +370,8 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
 
 /// The task of one command.
 async fn run(shared: Shared, ticket: Ticket, command: Command) {
-    let (mut open, mut rolls_back) = (Some(ticket), false);
+    let mut open = Some(ticket);
+    let mut rolls_back = false;
     let outcome = match command {
         Command::List => {
             let listed =

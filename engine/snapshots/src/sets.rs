@@ -19,7 +19,8 @@ const SLOTS_PER_SLICE: usize = 64;
 impl Shared {
     /// The change map. Only its first slice is as of this instant; the others may have later writes, too.
     pub(crate) async fn change_map(&self) -> ChangeSet {
-        let (mut set, mut from) = (ChangeSet::default(), 0);
+        let mut set = ChangeSet::default();
+        let mut from = 0;
         loop {
             let runs = self.changes(from).await;
             runs.iter().for_each(|run| set.insert(*run));
@@ -34,7 +35,8 @@ impl Shared {
     pub(crate) async fn union(&self, mut set: ChangeSet, stored: &[Option<StoredSet>]) -> Option<ChangeSet> {
         for stored in stored.iter().copied().collect::<Option<Vec<_>>>()? {
             let bytes = self.read_set(stored).await?;
-            let (mut rest, blocks) = (&bytes[..], self.with(|state| state.view.volume_size / BLOCK));
+            let mut rest = &bytes[..];
+            let blocks = self.with(|state| state.view.volume_size / BLOCK);
             for page in 1.. {
                 if rest.is_empty() {
                     break;
@@ -50,7 +52,8 @@ impl Shared {
 
     async fn read_set(&self, stored: StoredSet) -> Option<Vec<u8>> {
         let layout = self.with(|state| state.layout);
-        let (mut bytes, mut crc) = (Vec::new(), crc32fast::Hasher::new());
+        let mut bytes = Vec::new();
+        let mut crc = crc32fast::Hasher::new();
         for piece in 0..u32::try_from(stored.len.div_ceil(layout.chunk)).ok()? {
             let slot = self.with(|state| state.table.find_piece(piece, stored.number))?;
             let len = layout.chunk.min(stored.len - bytes.len() as u64);
@@ -63,10 +66,13 @@ impl Shared {
 
     /// Writes a change set. Its slots are kept until `new_set` is cleared. `None` if there is no room for it.
     pub(crate) async fn write_set(&self, set: &ChangeSet) -> Option<StoredSet> {
-        let (mut bytes, mut from, mut blocks) = (Vec::new(), 0, 0);
+        let mut bytes = Vec::new();
+        let mut from = 0;
+        let mut blocks = 0;
         for page in 1.. {
             let Some((next, count)) = set.encode_page(from, &mut bytes) else { break };
-            (from, blocks) = (next, blocks + count);
+            from = next;
+            blocks = blocks + count;
             if page % PAGES_PER_SLICE == 0 {
                 self.breathe().await;
             }
@@ -79,7 +85,8 @@ impl Shared {
             state.follow_points();
             state.new_set
         })?;
-        let (slots, mut crc) = (self.reserve(count).await, crc32fast::Hasher::new());
+        let slots = self.reserve(count).await;
+        let mut crc = crc32fast::Hasher::new();
         for (slots, bytes) in slots.chunks(SLOTS_PER_SLICE).zip(bytes.chunks(SLOTS_PER_SLICE * chunk_len)) {
             crc.update(bytes);
             self.write_slots(slots.iter().copied().zip(bytes.chunks(chunk_len)), true).await;

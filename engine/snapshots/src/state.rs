@@ -126,7 +126,8 @@ pub(crate) struct Transient {
 
 impl Transient {
     pub(crate) fn keeps(&self, chunk: u64, chunk_len: u64) -> bool {
-        let (start, end) = (chunk * chunk_len / BLOCK, (chunk + 1) * chunk_len / BLOCK);
+        let start = chunk * chunk_len / BLOCK;
+        let end = (chunk + 1) * chunk_len / BLOCK;
         (start..end.min(self.size / BLOCK)).any(|block| self.blocks.contains(block))
     }
 }
@@ -345,8 +346,8 @@ impl State {
 
     /// The chunks that `request` cannot change before a copy is made.
     pub(crate) fn awaited(&self, request: &ClientRequest) -> impl Iterator<Item = u64> + use<'_> {
-        let (chunks, zeroes) =
-            (self.layout.chunks(request.offset, request.len), request.op == ClientOp::Zero);
+        let chunks = self.layout.chunks(request.offset, request.len);
+        let zeroes = request.op == ClientOp::Zero;
         let next = move |from| if zeroes { self.blank.next_unchanged(from) } else { from };
         std::iter::successors(Some(next(chunks.start)), move |chunk| Some(next(chunk + 1)))
             .take_while(move |chunk| *chunk < chunks.end)
@@ -355,7 +356,8 @@ impl State {
 
     /// Forgets what is known of zeroes, because a new point needs copies of chunks that have changed since.
     pub(crate) fn note_cut(&mut self) {
-        (self.blank, self.cuts) = (ChangeSet::default(), self.cuts + 1);
+        self.blank = ChangeSet::default();
+        self.cuts = self.cuts + 1;
         self.zeroings.values_mut().for_each(|zeroing| zeroing.survey = Survey::Due);
     }
 
@@ -437,7 +439,8 @@ impl State {
         if let Some(known) = &self.inventory {
             return Arc::clone(known);
         }
-        let (usage, bytes) = (self.table.usage(), |slots: u32| u64::from(slots) * self.layout.chunk);
+        let usage = self.table.usage();
+        let bytes = |slots: u32| u64::from(slots) * self.layout.chunk;
         let points = self.catalog.records.iter().map(|record| {
             let (own, kept) = usage.get(&record.number).copied().unwrap_or_default();
             let changed_bytes = record.set.map(|set| set.blocks.saturating_mul(BLOCK));

@@ -103,7 +103,8 @@ impl Shared {
     /// commit its own metadata with the first write to reserved space, and now does that once for many small copies.
     pub(crate) async fn prime_slots(&self) {
         let range = self.with(|state| {
-            let (end, slots) = (state.table.end(), state.table.slots);
+            let end = state.table.end();
+            let slots = state.table.slots;
             let count = ((PRIME_LEN / state.layout.chunk) as u32).min(slots / 16);
             let from = state.primed.max(end);
             let until = (from + count).min(slots).min((from + 1).next_multiple_of(SECTION_SLOTS));
@@ -142,7 +143,8 @@ impl Shared {
         let (catalog, result) = self.with(|state| {
             let mut catalog = state.catalog.clone();
             let result = change(state, &mut catalog)?;
-            (catalog.sequence, catalog.next_number) = (catalog.sequence + 1, state.next_number);
+            catalog.sequence = catalog.sequence + 1;
+            catalog.next_number = state.next_number;
             state.is_committing = true;
             if mutated(Mutation::P4) {
                 state.catalog = catalog.clone();
@@ -155,7 +157,8 @@ impl Shared {
             self.write_catalog(&catalog, copy).await;
         }
         self.with(|state| {
-            (state.catalog, state.is_committing) = (catalog, false);
+            state.catalog = catalog;
+            state.is_committing = false;
             state.follow_points();
         });
         Some(result)

@@ -81,7 +81,8 @@ impl Entry {
     }
 
     fn span(self) -> Option<Span> {
-        let (is_set, is_lost) = (self.kind == Kind::Changes, self.kind == Kind::Unreadable);
+        let is_set = self.kind == Kind::Changes;
+        let is_lost = self.kind == Kind::Unreadable;
         let span = Span { is_set, is_lost, first: self.first, last: self.last };
         (!matches!(self.kind, Kind::Free | Kind::Reserved)).then_some(span)
     }
@@ -164,7 +165,8 @@ impl Table {
         if !entry.is_chained() {
             return;
         }
-        let (bucket, next) = (self.bucket(entry.chunk), self.links[slot as usize]);
+        let bucket = self.bucket(entry.chunk);
+        let next = self.links[slot as usize];
         match self.chain(entry.chunk).take_while(|other| *other != slot).last() {
             Some(before) => self.links[before as usize] = next,
             None => self.heads[bucket] = next,
@@ -190,7 +192,8 @@ impl Table {
     pub(crate) fn set_live(&mut self, live: Live) {
         let dead = self.spans.extract_if(.., |span, _| live.within(*span).is_empty());
         let freed: u32 = dead.map(|(_, count)| count).sum();
-        (self.live, self.used) = (live, self.used - freed);
+        self.live = live;
+        self.used = self.used - freed;
         if freed > 0 {
             self.stretches.retain(|slot| self.live.has(self.entries[slot as usize]));
             self.cursor = 0; // reusing the lowest slots keeps the table short
@@ -313,7 +316,8 @@ impl Table {
     /// For each snapshot, the number of slots that it alone needs, and the number that it needs at all.
     pub(crate) fn usage(&self) -> BTreeMap<u32, (u32, u32)> {
         let numbers = &self.live.snapshots;
-        let (mut own, mut steps) = (vec![0; numbers.len()], vec![0_i64; numbers.len() + 1]);
+        let mut own = vec![0; numbers.len()];
+        let mut steps = vec![0_i64; numbers.len() + 1];
         for (span, count) in self.spans.iter().filter(|(span, _)| !span.is_set) {
             let readers = self.live.within(*span);
             own[readers.start] += if readers.len() == 1 { *count } else { 0 };

@@ -36,12 +36,14 @@ impl Waiting {
 
     pub(crate) fn push(&mut self, request: ClientRequest) {
         if is_write(&request) {
-            let (mut start, mut end) = (request.offset, request.offset + request.len);
+            let mut start = request.offset;
+            let mut end = request.offset + request.len;
             while let Some((&from, &to)) =
                 self.covered.range(..end).next_back().filter(|(_, to)| **to > start)
             {
                 self.covered.remove(&from);
-                (start, end) = (start.min(from), end.max(to));
+                start = start.min(from);
+                end = end.max(to);
             }
             self.covered.insert(start, end);
         }

@@ -104,15 +104,17 @@ impl Shared {
     async fn holes(&self, request: &ClientRequest) -> Vec<Run> {
         let (layout, size) = self.with(|state| (state.layout, state.view.volume_size));
         let chunks = layout.chunks(request.offset, request.len);
-        let (mut at, end, mut holes) =
-            (chunks.start * layout.chunk, size.min(chunks.end * layout.chunk), Vec::new());
+        let mut at = chunks.start * layout.chunk;
+        let end = size.min(chunks.end * layout.chunk);
+        let mut holes = Vec::new();
         while at < end {
             let extents = self.extents(at, end - at, EXTENTS_MAX).await;
             if extents.is_empty() {
                 break;
             }
             for extent in extents {
-                let (start, end) = (at.div_ceil(layout.chunk), (at + extent.len) / layout.chunk);
+                let start = at.div_ceil(layout.chunk);
+                let end = (at + extent.len) / layout.chunk;
                 holes.extend((extent.hole && start < end).then(|| Run { start, count: end - start }));
                 at += extent.len;
             }
@@ -170,7 +172,8 @@ impl Shared {
     /// A chunk of zeroes, and the chunks beside it in its zone that are zeroes now.
     async fn zeroes_around(&self, chunk: u64) -> Range<u64> {
         let (len, size) = self.with(|state| (state.layout.chunk, state.view.volume_size));
-        let (offset, zone_end) = (chunk * len, size.min((chunk + 1).next_multiple_of(ZONE_CHUNKS) * len));
+        let offset = chunk * len;
+        let zone_end = size.min((chunk + 1).next_multiple_of(ZONE_CHUNKS) * len);
         let hole =
             self.extents(offset, zone_end - offset, 1).await.into_iter().next().filter(|first| first.hole);
         match hole.map(|hole| offset + hole.len) {

@@ -222,7 +222,8 @@ pub fn open_knowing(
         Some(format!("{} is not the file or device that the metadata was written for", data.path.display()))
     } else {
         reverted.map(|newest| {
-            let (path, newest) = (paths.meta.display(), newest.writes);
+            let path = paths.meta.display();
+            let newest = newest.writes;
             format!("{path} was set back to an earlier state (it records {writes} writes, but had {newest})")
         })
     };
@@ -277,7 +278,8 @@ fn open_data(
     };
     let moved = device.as_ref().and_then(|device| elsewhere(path, device));
     if let Some(now) = &moved {
-        let (config, now) = (path.display(), now.display());
+        let config = path.display();
+        let now = now.display();
         tracing::warn!("{config} leads to another disk than this replica's, which is {now} now and is used");
     }
     let path = moved.unwrap_or_else(|| path.to_owned());
@@ -406,7 +408,8 @@ pub fn names_device(path: &Path) -> bool {
 /// least `committed`, the size in the volume's config. A device may be larger. A file may be larger only if the excess
 /// is all zeroes, as it is when the file was extended to grow the volume.
 pub(crate) fn check_size(data: &DataObject, expected: u64, committed: u64) -> Result<(), OpenError> {
-    let (file, path) = (&data.file, data.path.clone());
+    let file = &data.file;
+    let path = data.path.clone();
     let is_device = is_block_device(file, &path)?;
     let found = content::end_of(file).map_err(failed("measuring", &path))?;
     if found < expected {

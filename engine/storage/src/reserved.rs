@@ -29,7 +29,8 @@ pub(crate) fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
 
 /// Extends a file to `len` bytes with reserved space, durably. After a failure the file takes no more than before.
 pub(crate) fn extend(file: &File, len: u64) -> io::Result<()> {
-    let (before, system) = (content::end_of(file)?, rustix::fs::fstatvfs(file)?);
+    let before = content::end_of(file)?;
+    let system = rustix::fs::fstatvfs(file)?;
     if before < len {
         let free = system.f_bavail.saturating_mul(system.f_frsize);
         if system.f_blocks > 0 && free < len - before + ROOM_LEFT_MIN {

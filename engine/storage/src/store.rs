@@ -186,7 +186,8 @@ impl StorePlace {
     /// # Errors
     /// There is no room, or a file cannot be written.
     pub fn extend(&self, object: &File, meta: &File, geometry: &Geometry, to: Store) -> io::Result<bool> {
-        let (len, is_device) = (STORE_HEADER_LEN + to.size, is_device(object)?);
+        let len = STORE_HEADER_LEN + to.size;
+        let is_device = is_device(object)?;
         extend(meta, Layout::of_store(geometry, to).file_len())?;
         if !is_device {
             return extend(object, len).map(|()| true);
@@ -280,7 +281,8 @@ impl OpenVolume {
             }
             Err(why) => why,
         };
-        let (path, is_apart) = (place.path(), place.site.is_apart());
+        let path = place.path();
+        let is_apart = place.site.is_apart();
         let may_be_whole = match why {
             // At another path than before, an operator has chosen a new place.
             Unopened::Absent => is_apart && (need.is_in_sync || place.was_at(&path)),
@@ -308,7 +310,8 @@ impl OpenVolume {
     }
 
     fn open_store(&mut self, place: &StorePlace, store: Store) -> Result<OpenStore, Unopened> {
-        let (path, identity) = (place.path(), self.image.superblock.store_mark.identity);
+        let path = place.path();
+        let identity = self.image.superblock.store_mark.identity;
         if !path.try_exists()? && !place.site.is_apart() {
             place.site.provide(STORE_HEADER_LEN + store.size)?; // activates a logical volume
         }

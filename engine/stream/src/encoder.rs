@@ -22,7 +22,8 @@ impl Encoder {
     /// # Errors
     /// A field of the header is out of range.
     pub fn new(header: &Header, out: &mut Vec<u8>) -> Result<Self, StreamError> {
-        let (bytes, mut hasher) = (header.encode()?, blake3::Hasher::new());
+        let bytes = header.encode()?;
+        let mut hasher = blake3::Hasher::new();
         let compressor = Compressor::new(LEVEL).map_err(|_| StreamError::Unfit("zstd does not start"))?;
         hasher.update(&bytes);
         out.extend_from_slice(&bytes);
@@ -50,7 +51,8 @@ impl Encoder {
     /// # Errors
     /// A full stream has not reached the end of the volume.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), StreamError> {
-        let (hash, size) = (self.hasher.finalize(), self.cursor.size);
+        let hash = self.hasher.finalize();
+        let size = self.cursor.size;
         self.record(Kind::End, size, 0, hash.as_bytes(), out)
     }
 

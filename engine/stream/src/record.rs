@@ -119,7 +119,8 @@ impl Cursor {
 
     /// Moves past a record, if that record may come next.
     pub(crate) fn pass(&mut self, head: &RecordHead) -> Result<(), Flaw> {
-        let (payload_len, holds_data) = (u64::from(head.payload_len), head.len <= DATA_LEN_MAX as u64);
+        let payload_len = u64::from(head.payload_len);
+        let holds_data = head.len <= DATA_LEN_MAX as u64;
         let fits = match head.kind {
             Kind::Plain => holds_data && payload_len == head.len && head.len > 0,
             Kind::Compressed => holds_data && (1..head.len).contains(&payload_len),

@@ -35,7 +35,8 @@ fn encode(header: &Header, runs: &[Run]) -> Result<Vec<u8>, StreamError> {
 
 /// Parses `bytes`, which arrive in pieces of `step`.
 fn parse_in(step: usize, bytes: &[u8]) -> Result<Vec<Item>, StreamError> {
-    let (mut parser, mut items) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut items = Vec::new();
     for mut piece in bytes.chunks(step) {
         while let Some(item) = parser.next_item(&mut piece)? {
             items.push(item);
@@ -62,7 +63,8 @@ fn sample() -> Vec<u8> {
 
 /// The beginning of a stream whose first record has the right checksums, whatever else it has.
 fn forged(header: &Header, kind: Kind, offset: u64, len: u64, payload: &[u8]) -> Vec<u8> {
-    let (payload_len, payload_crc) = (payload.len() as u32, crc32fast::hash(payload));
+    let payload_len = payload.len() as u32;
+    let payload_crc = crc32fast::hash(payload);
     let head = RecordHead { kind, offset, len, payload_len, payload_crc };
     [&header.encode().unwrap()[..], &head.encode(), payload].concat()
 }
@@ -127,7 +129,8 @@ fn a_header_with_impossible_fields_is_refused() {
 
 #[test]
 fn a_record_with_right_checksums_is_still_bounded() {
-    let (large, misfit) = (header(1 << 20, true), "the lengths of a record do not fit its kind");
+    let large = header(1 << 20, true);
+    let misfit = "the lengths of a record do not fit its kind";
     let bomb = zstd::bulk::compress(&vec![0; 4 * DATA_LEN_MAX], 1).unwrap();
     let short = zstd::bulk::compress(&[0; 100], 1).unwrap();
     for (kind, offset, len, payload, what) in [
@@ -177,7 +180,8 @@ proptest! {
         name in "[!-~]{1,64}",
         step in 1..9000_usize,
     ) {
-        let (mut runs, mut block) = (vec![zeroes(0, 1)], 1);
+        let mut runs = vec![zeroes(0, 1)];
+        let mut block = 1;
         for (gap, blocks, kind) in shapes {
             block += if is_increment { gap } else { 0 };
             runs.push(match kind {

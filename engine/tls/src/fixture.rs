@@ -26,7 +26,8 @@ impl Cluster {
 
     /// Runs a handshake in memory, and returns the record layers of the client and of the server.
     pub fn pair(&self, client: Purpose, server: Purpose) -> (Records, Records) {
-        let (identity, expect) = (self.node(1, &key()), Expect::Host(ANY_NODE));
+        let identity = self.node(1, &key());
+        let expect = Expect::Host(ANY_NODE);
         let client = Handshake::client(&identity, client, expect).unwrap();
         let (client, server) = shake(client, Handshake::server(&identity, server).unwrap());
         (client.connected(expect).unwrap(), server.accepted().unwrap().0)
@@ -53,7 +54,8 @@ pub fn feed(
 }
 
 pub fn shake(mut client: Handshake, mut server: Handshake) -> (Handshake, Handshake) {
-    let (mut up, mut down) = (Vec::new(), Vec::new());
+    let mut up = Vec::new();
+    let mut down = Vec::new();
     let mut wants = (client.advance(&[], &mut up).unwrap(), server.advance(&[], &mut down).unwrap());
     for _ in 0..2 {
         wants.1 = feed(&mut server, wants.1, &mut up, &mut down).unwrap();

@@ -40,7 +40,8 @@ fn crypto_info(direction: &Direction) -> io::Result<Vec<u8>> {
         _ => return Err(io::ErrorKind::NotFound.into()),
     };
     let (salt, iv) = iv.as_ref().split_at(salt_len);
-    let (version, cipher) = (libc::TLS_1_3_VERSION.to_ne_bytes(), cipher.to_ne_bytes());
+    let version = libc::TLS_1_3_VERSION.to_ne_bytes();
+    let cipher = cipher.to_ne_bytes();
     Ok([&version[..], &cipher, iv, key.as_ref(), salt, &direction.sequence.to_be_bytes()].concat())
 }
 

@@ -136,7 +136,8 @@ impl Records {
         schedule: Schedule,
         may_update: bool,
     ) -> Result<Self, TlsError> {
-        let (tx, rx) = (Direction::new(keys.tx)?, Direction::new(keys.rx)?);
+        let tx = Direction::new(keys.tx)?;
+        let rx = Direction::new(keys.rx)?;
         Ok(Self { schedule, tx, rx, may_update, update_asked: false, message: Vec::new(), closed: false })
     }
 

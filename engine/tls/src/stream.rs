@@ -129,8 +129,10 @@ struct StreamState {
 impl<S> TlsStream<S> {
     /// Wraps a socket whose handshake is complete. `records` is the record layer from that handshake.
     pub fn new(socket: S, records: Records) -> Self {
-        let (incoming, outgoing) = (Vec::new(), Vec::new());
-        let (plain, sealed) = (0..0, 0..0);
+        let incoming = Vec::new();
+        let outgoing = Vec::new();
+        let plain = 0..0;
+        let sealed = 0..0;
         let state = StreamState {
             records,
             incoming,

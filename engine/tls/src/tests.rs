@@ -25,16 +25,20 @@ fn sealed(records: &mut Records, data: &[u8]) -> Vec<u8> {
 }
 
 fn opened(records: &mut Records, mut bytes: Vec<u8>) -> Result<Vec<u8>, TlsError> {
-    let (mut end, mut at) = (0, 0);
+    let mut end = 0;
+    let mut at = 0;
     while let Some(DecryptedRecord { record_len, len }) = records.open(&mut bytes[end..], at - end)? {
-        (end, at) = (end + len, at + record_len);
+        end = end + len;
+        at = at + record_len;
     }
     Ok(bytes[..end].to_vec())
 }
 
 #[test]
 fn a_server_learns_what_a_certificate_is_worth() {
-    let (ours, theirs, key) = (Cluster::new(), Cluster::new(), key());
+    let ours = Cluster::new();
+    let theirs = Cluster::new();
+    let key = key();
     let server = ours.node(1, &self::key());
     let shown = |client: &Identity| {
         let proof = meet(client, &server, Expect::Host(ANY_NODE)).1;
@@ -52,7 +56,10 @@ fn a_server_learns_what_a_certificate_is_worth() {
 
 #[test]
 fn a_client_talks_to_the_server_that_it_expects_and_no_other() {
-    let (ours, theirs, key, other) = (Cluster::new(), Cluster::new(), key(), key());
+    let ours = Cluster::new();
+    let theirs = Cluster::new();
+    let other = key();
+    let key = key();
     let client = ours.node(2, &other);
     let refusal = |server: &Identity, expect| meet(&client, server, expect).0;
     let one = Expect::Node(NodeId(1), key.fingerprint());
@@ -70,14 +77,16 @@ fn a_client_talks_to_the_server_that_it_expects_and_no_other() {
 #[test]
 fn a_certificate_without_its_key_ends_the_handshake() {
     let cluster = Cluster::new();
-    let (server, thief) = (cluster.node(1, &key()), cluster.node(2, &key()));
+    let server = cluster.node(1, &key());
+    let thief = cluster.node(2, &key());
     let stolen = server.own.as_ref().unwrap().cert.clone();
     let own = rustls::sign::CertifiedKey::new(stolen, Arc::clone(&thief.own.as_ref().unwrap().key));
     let thief = Identity { own: Some(Arc::new(own)), ..thief };
     for (client, server) in [(&thief, &server), (&server, &thief)] {
         let mut client = Handshake::client(client, Purpose::Plain, Expect::Host(ANY_NODE)).unwrap();
         let mut server = Handshake::server(server, Purpose::Plain).unwrap();
-        let (mut up, mut down) = (Vec::new(), Vec::new());
+        let mut up = Vec::new();
+        let mut down = Vec::new();
         let wants = client.advance(&[], &mut up).unwrap();
         let more = feed(&mut server, 5, &mut up, &mut down).unwrap();
         let done = feed(&mut client, wants, &mut down, &mut up)
@@ -104,7 +113,8 @@ fn a_record_counts_once_in_its_place_and_on_its_connection() {
     let cluster = Cluster::new();
     let pair = || cluster.pair(Purpose::Plain, Purpose::Plain);
     let (mut client, mut server) = pair();
-    let (first, second) = (sealed(&mut client, b"one"), sealed(&mut client, b"two"));
+    let first = sealed(&mut client, b"one");
+    let second = sealed(&mut client, b"two");
     assert!(matches!(opened(&mut pair().1, first.clone()), Err(TlsError::Forged)), "another connection");
     assert!(matches!(opened(&mut client, first.clone()), Err(TlsError::Forged)), "the other direction");
     assert_eq!(opened(&mut server, [first.clone(), second].concat()).unwrap(), b"onetwo");
@@ -165,7 +175,8 @@ fn records_are_those_of_another_implementation() {
             });
         });
         for len in [1, 100, PLAIN_LEN_MAX, PLAIN_LEN_MAX + 1, 40_000] {
-            let (data, mut back) = ((0..len).map(|at| (at % 7) as u8).collect::<Vec<u8>>(), vec![9; len]);
+            let data = (0..len).map(|at| (at % 7) as u8).collect::<Vec<u8>>();
+            let mut back = vec![9; len];
             let mut stream = rustls::Stream::new(&mut client, &mut near);
             stream.write_all(&data).unwrap();
             stream.read_exact(&mut back).unwrap();
@@ -180,7 +191,9 @@ fn records_are_those_of_another_implementation() {
 
 #[test]
 fn a_directory_is_read_as_people_save_it_and_a_bad_file_is_named() {
-    let (cluster, key, dir) = (Cluster::new(), key(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new();
+    let key = key();
+    let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     let error = || Identity::from_dir(dir.path()).unwrap_err().to_string();
     assert!(error().contains(CA_CERT));
@@ -214,7 +227,8 @@ proptest! {
         lens in prop::collection::vec(0usize..40_000, 0..12), piece in 1usize..50_000, ahead in any::<bool>(),
     ) {
         let (client, server) = Cluster::new().pair(Purpose::Device, Purpose::Plain);
-        let (mut writer, mut all) = (TlsStream::new(Vec::new(), client), Vec::new());
+        let mut writer = TlsStream::new(Vec::new(), client);
+        let mut all = Vec::new();
         for len in lens {
             let data: Vec<u8> = (0..len).map(|at| (at % 5 * len) as u8).collect();
             writer.write_all(&data).unwrap();

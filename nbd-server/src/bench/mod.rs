@@ -356,17 +356,27 @@ mod tests {
         type Change = fn(&mut BenchOptions, &mut ExportFacts);
         let wrong: [Change; 9] = [
             |o, _| o.area = Some((1 << 20) + 1),
-            |o, _| (o.area, o.spread) = (Some(8192), Some(Spread { piece: 4096, distance: 1 << 20 })),
+            |o, _| {
+                o.area = Some(8192);
+                o.spread = Some(Spread { piece: 4096, distance: 1 << 20 });
+            },
             |o, _| o.offset = 1 << 20,
             |o, _| o.area = Some(4095),
             |o, _| o.job.block_size = 131_072,
             |o, _| o.job.block_size = 100,
             |_, f| f.flags |= proto::NBD_FLAG_READ_ONLY,
-            |o, f| (o.job.flush_after_write, f.flags) = (true, proto::NBD_FLAG_HAS_FLAGS),
-            |o, f| (o.job.fua, f.flags) = (true, proto::NBD_FLAG_HAS_FLAGS),
+            |o, f| {
+                o.job.flush_after_write = true;
+                f.flags = proto::NBD_FLAG_HAS_FLAGS;
+            },
+            |o, f| {
+                o.job.fua = true;
+                f.flags = proto::NBD_FLAG_HAS_FLAGS;
+            },
         ];
         for change in wrong {
-            let (mut options, mut facts) = (write_options(), facts());
+            let mut options = write_options();
+            let mut facts = facts();
             change(&mut options, &mut facts);
             assert!(matches!(check_export(&options, &facts), Err(NbdError::Usage(_))), "{options:?}");
         }

@@ -47,7 +47,9 @@ impl Chunk {
     /// Decodes the header that `bytes` begin with, and returns it with its length. `None` if it is not complete.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Self, usize)> {
         let head = bytes.first_chunk::<STRUCTURED_REPLY_LEN>()?;
-        let (kind, handle, len) = (be16(head, 6), be64(head, 8), be32(head, 16));
+        let kind = be16(head, 6);
+        let handle = be64(head, 8);
+        let len = be32(head, 16);
         let chunk =
             Self { handle, is_last: be16(head, 4) & proto::NBD_REPLY_FLAG_DONE != 0, kind, len, offset: 0 };
         if kind != proto::NBD_REPLY_TYPE_OFFSET_DATA || len < 8 {
@@ -141,13 +143,15 @@ pub(super) fn runs(collected: &[u8], ids: ContextIds, len: u64) -> Result<Vec<St
     let mut allocation = extents(collected, ids.allocation).ok_or_else(lacking)?;
     let mut changes = ids.changes.map(|id| extents(collected, id).ok_or_else(lacking)).transpose()?;
     let mut next_change = || changes.as_mut().map_or(Some((len, proto::QEMU_STATE_DIRTY)), Iterator::next);
-    let (mut space, mut change, mut left) = (allocation.next(), next_change(), len);
+    let mut space = allocation.next();
+    let mut change = next_change();
+    let mut left = len;
     let mut runs: Vec<StatusRun> = Vec::new();
     while let (Some((space_len, space_flags)), Some((change_len, change_flags)), 1..) = (space, change, left)
     {
         let len = space_len.min(change_len).min(left);
-        let (zero, changed) =
-            (space_flags & proto::NBD_STATE_ZERO != 0, change_flags & proto::QEMU_STATE_DIRTY != 0);
+        let zero = space_flags & proto::NBD_STATE_ZERO != 0;
+        let changed = change_flags & proto::QEMU_STATE_DIRTY != 0;
         match runs.last_mut() {
             _ if len == 0 => return Err(lacking()),
             Some(last) if (last.zero, last.changed) == (zero, changed) => last.len += len,

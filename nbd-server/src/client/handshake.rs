@@ -391,7 +391,8 @@ fn ask_export(
     sock.send_all(&option(asked, &data), deadline)?;
     let mut export = None;
     let mut block_sizes = None;
-    let (mut lineage, mut tenure) = (None, None);
+    let mut lineage = None;
+    let mut tenure = None;
     for _ in 0..REPLIES_MAX {
         let (reply, data) = receive_reply(sock, asked, deadline)?;
         match reply {
@@ -475,7 +476,9 @@ fn receive_reply(sock: &mut Sock, option: u32, deadline: Instant) -> Result<(u32
     if be64(&header, 0) != proto::NBD_REP_MAGIC {
         return Err(NbdError::Protocol(format!("an option reply begins with {:#018x}", be64(&header, 0))));
     }
-    let (answered, reply, len) = (be32(&header, 8), be32(&header, 12), be32(&header, 16));
+    let answered = be32(&header, 8);
+    let reply = be32(&header, 12);
+    let len = be32(&header, 16);
     if answered != option {
         return Err(NbdError::Protocol(format!("a reply to option {answered} instead of {option}")));
     }

@@ -14,7 +14,8 @@ pub(super) fn relay(mut socks: [Sock; 2]) -> io::Result<()> {
     // For each socket: what it has sent, and which part of that is still to be passed on.
     let mut held = [(); 2].map(|()| (vec![0; BUFFER_LEN], 0..0));
     loop {
-        let (mut wanted, mut has_moved) = ([PollFlags::empty(); 2], false);
+        let mut wanted = [PollFlags::empty(); 2];
+        let mut has_moved = false;
         for (from, (buffer, left)) in held.iter_mut().enumerate() {
             let to = 1 - from;
             let (moved, waiter, flag) = if socks[to].has_unsent() {
@@ -51,9 +52,11 @@ mod tests {
 
     #[test]
     fn both_sides_may_send_more_than_the_sockets_hold_and_the_end_of_one_ends_the_other() {
-        let ((mut client, near), (far, server)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
+        let (mut client, near) = UnixStream::pair().unwrap();
+        let (far, server) = UnixStream::pair().unwrap();
         let sent = &Vec::from_iter((0..8 * BUFFER_LEN).map(|at| (at % 251) as u8));
-        let (mut writer, mut echoed) = (client.try_clone().unwrap(), Vec::new());
+        let mut writer = client.try_clone().unwrap();
+        let mut echoed = Vec::new();
         std::thread::scope(|scope| {
             scope.spawn(|| relay([near, far].map(|end| OwnedFd::from(end).into())).unwrap());
             scope.spawn(move || io::copy(&mut (&server).take(sent.len() as u64), &mut &server).unwrap());

@@ -377,7 +377,8 @@ fn statuses_of(mut session: Session, request: &FrontRequest, extents: &[Extent])
     session.reply(request, ClientReply::Extents(extents), &mut out);
     assert!(out.len() <= DESCRIPTOR_BYTES_MAX + 1024, "the reactor has no room for {} bytes", out.len());
     let extended = session.replies == Replies::Extended;
-    let (mut bytes, mut found) = (&out[..], Vec::new());
+    let mut bytes = &out[..];
+    let mut found = Vec::new();
     while !bytes.is_empty() {
         let (magic, header_len, kind) = if extended {
             (NBD_EXTENDED_REPLY_MAGIC, EXTENDED_REPLY_LEN, NBD_REPLY_TYPE_BLOCK_STATUS_EXT)
@@ -630,7 +631,8 @@ proptest! {
     ) {
         let export = ExportInfo { read_only, ..ExportInfo::new("vol0", SIZE) };
         let of = |replies| Session::new(&export, replies).with_contexts(Contexts::all());
-        let (mut wide, mut narrow) = (of(Replies::Extended), of(Replies::Structured));
+        let mut wide = of(Replies::Extended);
+        let mut narrow = of(Replies::Structured);
         let write = command == NBD_CMD_WRITE;
         let follows = write || flags & NBD_CMD_FLAG_PAYLOAD_LEN != 0;
         let request = match frame(&mut wide, command, flags, offset, len) {
@@ -674,7 +676,8 @@ fn the_requests_of_a_queue_meet_the_terms_of_their_connection() {
 
 #[test]
 fn a_device_without_a_write_cache_gets_each_write_stable() {
-    let (mut session, plain) = (session(), FrontRequest { fua: false, ..durable_write() });
+    let mut session = session();
+    let plain = FrontRequest { fua: false, ..durable_write() };
     for (flags, is_obeyed) in [(0, false), (BLKREPL_COMMAND_FLAGS, true)] {
         assert_eq!(
             parse(&mut session, NBD_CMD_BLKREPL_WRITE_THROUGH, flags, 0, 0).error.is_none(),

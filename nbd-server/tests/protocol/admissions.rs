@@ -83,7 +83,8 @@ impl Exports for Warden {
 }
 
 fn warden() -> (TestServer, Receiver<Applicant>, Receiver<Attached>) {
-    let ((seen, saw), (attached, got)) = (channel(), channel());
+    let (seen, saw) = channel();
+    let (attached, got) = channel();
     let warden = Warden { seen: Mutex::new(seen), attached: Mutex::new(attached) };
     (TestServer::start(Arc::new(warden)), saw, got)
 }
@@ -128,7 +129,8 @@ fn scripted(mut stream: UnixStream, reply: impl Fn(u32) -> u32) {
         let mut header = [0; OPTION_HEADER_LEN];
         stream.read_exact(&mut header).unwrap();
         let number = |at: usize| u32::from_be_bytes(header[at..at + 4].try_into().unwrap());
-        let (option, len) = (number(8), number(12));
+        let option = number(8);
+        let len = number(12);
         stream.read_exact(&mut vec![0; len as usize]).unwrap();
         let mut answer = |kind: u32, data: &[u8]| {
             let len = u32::try_from(data.len()).unwrap();

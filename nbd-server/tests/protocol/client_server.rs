@@ -283,7 +283,8 @@ fn a_read_cut_off_in_its_data_stays_open() {
 #[test]
 fn an_answer_that_fills_the_buffer_just_before_the_end_is_returned() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, len) = (dir.path().join("nbd.sock"), (64 << 10) - SIMPLE_REPLY_LEN);
+    let path = dir.path().join("nbd.sock");
+    let len = (64 << 10) - SIMPLE_REPLY_LEN;
     let listener = UnixListener::bind(&path).unwrap();
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();

@@ -730,7 +730,8 @@ proptest! {
         let mut input = fixed();
         let mut expected = Vec::new();
         let mut goes_on = true;
-        let (mut form, mut selected) = (Replies::Simple, Vec::new());
+        let mut form = Replies::Simple;
+        let mut selected = Vec::new();
         for (kind, name, wanted, shape) in options {
             // Mostly data as such an option has them; none, a byte too few, or more than is looked at.
             let contexts = [NBD_OPT_LIST_META_CONTEXT, NBD_OPT_SET_META_CONTEXT].contains(&kind);
@@ -843,7 +844,8 @@ fn a_connection_joins_a_client_session() {
         assert_eq!(terms.session, Some(session));
     }
     for bad in [&b""[..], b"short", &[0; 16], &[0; 23], &[0; 25]] {
-        let (option, text) = (option(NBD_OPT_BLKREPL_SESSION, bad), "16 bytes");
+        let option = option(NBD_OPT_BLKREPL_SESSION, bad);
+        let text = "16 bytes";
         assert_refused(&option, NBD_OPT_BLKREPL_SESSION, NBD_REP_ERR_INVALID, text);
     }
 }

@@ -50,7 +50,8 @@ struct Nbdkit {
 impl Nbdkit {
     fn start(test: &str, mode: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
-        let (socket, ready) = (dir.path().join("nbd.sock"), dir.path().join("pid"));
+        let socket = dir.path().join("nbd.sock");
+        let ready = dir.path().join("pid");
         let folder = certificates(&dir.path().join("own"));
         let mut command = Command::new("nbdkit");
         command.args(["--exit-with-parent", "--tls-verify-peer", "--tls", mode, "--tls-certificates"]);
@@ -84,7 +85,8 @@ fn what_is_written_inside_tls_is_read_back_whatever_its_length() {
     let mut client = NbdClient::connect(&server.secure, quick()).unwrap();
     // Around a record, the client's stage and what it gathers; the last is more than a socket holds.
     let lengths = [1, 4096, 16_356, 16_357, 16_384, 65_520, 65_536, 131_044, 131_073, 8 << 20];
-    let (mut places, mut offset) = (Vec::new(), 0);
+    let mut places = Vec::new();
+    let mut offset = 0;
     for len in lengths {
         let data = pattern(offset, len);
         client.submit(Request::Write { offset, data: &data, fua: false }).unwrap();

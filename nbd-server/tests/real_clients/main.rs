@@ -131,7 +131,8 @@ fn nbdcopy_brings_a_file_in_and_out() {
     let server = TestServer::start(Memory::one(&volume));
     let mut content = pattern(11, SIZE);
     content[4 << 20..12 << 20].fill(0);
-    let (source, back) = (server.dir.path().join("in"), server.dir.path().join("out"));
+    let source = server.dir.path().join("in");
+    let back = server.dir.path().join("out");
     std::fs::write(&source, &content).unwrap();
     let uri = server.unix("vol0").to_string();
     run_ok("nbdcopy", &["--flush", path(&source), &uri]);

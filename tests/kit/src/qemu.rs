@@ -55,7 +55,8 @@ pub fn both(name: &str, target: &Path) -> Vec<Qemu> {
     match &found[..] {
         [] => report::skipped(name, "qemu-io is not installed"),
         [only] => {
-            let (here, (major, minor)) = (only.version, EXTENDED_SINCE);
+            let here = only.version;
+            let (major, minor) = EXTENDED_SINCE;
             let other = if here >= EXTENDED_SINCE { "older than" } else { "from" };
             let reason = format!("no qemu {other} {major}.{minor} is here, only {}.{}", here.0, here.1);
             report::skipped_part(name, &reason);

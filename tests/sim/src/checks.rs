@@ -59,7 +59,8 @@ impl World {
         }
         let n = self.node_ref(id);
         let Some(config) = n.replica.as_ref().and_then(|r| r.config()) else { return };
-        let (reign, epoch) = (config.reign, config.epoch);
+        let reign = config.reign;
+        let epoch = config.epoch;
         if reign.0 < self.answered_reign {
             let text =
                 format!("{id} answers in reign {reign}, after an answer in reign {}", self.answered_reign);
@@ -91,7 +92,8 @@ impl World {
                     || self.shape.settings.durability == blkrepl_core::types::Durability::Always;
                 self.history.released(op, durable);
                 if matches!(kind, OpKind::Write | OpKind::Zero) {
-                    let (first, count) = (self.history.op(op).first, self.history.op(op).count);
+                    let first = self.history.op(op).first;
+                    let count = self.history.op(op).count;
                     self.check_members(first, count, "acknowledged");
                 }
             }
@@ -339,15 +341,18 @@ impl World {
 
     /// The first block in which two replicas differ and no map says so.
     fn difference(&self, a: NodeId, b: NodeId, bitmap_for: Option<&ConfiguredReplica>) -> Option<String> {
-        let (one, two) = (self.node_ref(a), self.node_ref(b));
-        let (mut dirty, mut store_dirty) = (None, None);
+        let one = self.node_ref(a);
+        let two = self.node_ref(b);
+        let mut dirty = None;
+        let mut store_dirty = None;
         // A store that was given up may hold anything.
         let is_named =
             one.disk.store().zip(self.geometry().store()).is_some_and(|(own, named)| own.id == named.id);
         let store = one.disk.store_differences(&two.disk).take_while(|_| is_named);
         // Nothing is written to new space before both of them know of it.
         for sector in (0..one.disk.sectors().min(two.disk.sectors())).chain(store) {
-            let (x, y) = (one.disk.seen(sector), two.disk.seen(sector));
+            let x = one.disk.seen(sector);
+            let y = two.disk.seen(sector);
             if x == y || (x | y) & ROT != 0 {
                 continue;
             }
@@ -377,10 +382,12 @@ impl World {
     /// At the end: all replicas hold the same, nothing is left over.
     pub(crate) fn check_end(&mut self) {
         for id in self.ids().skip(1) {
-            let (one, two) = (self.node_ref(NodeId(1)), self.node_ref(id));
+            let one = self.node_ref(NodeId(1));
+            let two = self.node_ref(id);
             let differs =
                 (0..self.history_sectors()).chain(one.disk.store_differences(&two.disk)).find(|s| {
-                    let (x, y) = (one.disk.seen(*s), two.disk.seen(*s));
+                    let x = one.disk.seen(*s);
+                    let y = two.disk.seen(*s);
                     x != y && (x | y) & ROT == 0
                 });
             if let Some(sector) = differs {

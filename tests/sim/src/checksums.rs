@@ -169,7 +169,8 @@ impl World {
 
     /// A disk gives a block to its replica.
     pub(crate) fn disk_reads(&mut self, id: NodeId, block: BlockRange) {
-        let (now, disk) = (self.now, &self.node_ref(id).disk);
+        let now = self.now;
+        let disk = &self.node_ref(id).disk;
         // A block that was bad stays bad if a power cut or a failed heal leaves older content there.
         let is_listed =
             || self.sums_status(id).is_some_and(|sums| sums.bad_runs.iter().any(|run| run.overlaps(&block)));
@@ -340,7 +341,8 @@ impl World {
 
     pub(crate) fn switch_checksums(&mut self, checksums: bool) -> bool {
         let Some(v) = self.volume().filter(|v| v.settings.checksums != checksums) else { return false };
-        let (settings, at) = (VolumeSettings { checksums, ..v.settings }, v.in_sync[0].node);
+        let settings = VolumeSettings { checksums, ..v.settings };
+        let at = v.in_sync[0].node;
         let op = ClusterOp::ChangeSettings { volume: self.volume_id, expected_epoch: v.epoch, settings };
         self.submit(at, "switch checksums", op);
         true

@@ -150,7 +150,8 @@ impl World {
         let number = c.next_number;
         c.next_number += 1;
         c.connection = Some(Connection { node: id, life, conn, number, blocks });
-        (c.sent_at, c.answer_at) = (self.now, self.now);
+        c.sent_at = self.now;
+        c.answer_at = self.now;
         self.note(format!("client {client}"), format_args!("is connected to {id}"));
         self.ask_soon(client, US);
     }
@@ -188,7 +189,10 @@ impl World {
     fn wish(&mut self, client: usize, blocks: u64) -> Option<Wish> {
         if let Some(op) = self.clients[client].again.pop_front() {
             let o = self.history.op(op);
-            let (kind, first, count, fua) = (o.kind, o.first, o.count, o.fua);
+            let kind = o.kind;
+            let first = o.first;
+            let count = o.count;
+            let fua = o.fua;
             return Some(Wish { kind, first, count, fua, again: Some(op) });
         }
         let in_lull =
@@ -197,14 +201,18 @@ impl World {
             return None;
         }
         let shape = &self.shape;
-        let (reads, flushes, partial, hot) = (shape.reads, shape.flushes, shape.partial, shape.hot_blocks);
+        let reads = shape.reads;
+        let flushes = shape.flushes;
+        let partial = shape.partial;
+        let hot = shape.hot_blocks;
         let rng = &mut self.rng;
         if rng.chance(flushes) {
             return Some(Wish { kind: OpKind::Flush, first: 0, count: 0, fua: false, again: None });
         }
         let block = if rng.chance(600) { rng.below(hot.min(blocks)) } else { rng.below(blocks) };
         let len = if rng.chance(800) { 1 } else { rng.between(1, 8) }.min(blocks - block);
-        let (mut first, mut count) = (block * SECTORS, len * SECTORS);
+        let mut first = block * SECTORS;
+        let mut count = len * SECTORS;
         if rng.chance(partial) {
             let skip = rng.below(SECTORS);
             first += skip;
@@ -259,7 +267,10 @@ impl World {
             (o.kind == OpKind::Write).then(|| padded(o.first, self.history.tags(op)))
         };
         let o = self.history.op(op);
-        let (kind, first, count, fua) = (o.kind, o.first, o.count, o.fua);
+        let kind = o.kind;
+        let first = o.first;
+        let count = o.count;
+        let fua = o.fua;
         let n = self.node(id);
         if !n.clients.contains_key(&conn) || n.replica.is_none() {
             return;
@@ -318,7 +329,8 @@ impl World {
         };
         let c = &mut self.clients[client];
         c.answer_at = c.answer_at.max(self.now + delay);
-        let (at, released) = (c.answer_at, self.now);
+        let at = c.answer_at;
+        let released = self.now;
         let event = ClientEvent::Answer { conn: number.number, op, released, result: values };
         self.queue.push(at, Event::Client(client, event));
     }

@@ -122,7 +122,8 @@ impl Disk {
         self.layout = superblock.layout();
         self.meta = vec![0; at(self.layout.file_len())];
         self.sectors = vec![Sector::default(); at(self.geometry.blocks() * SECTORS)];
-        (self.store, self.sums) = (None, [None, None]);
+        self.store = None;
+        self.sums = [None, None];
         self.bad.clear();
         let mut image = Image::fresh(Superblock { identity: self.identity, ..superblock }, others, true);
         for (offset, bytes) in image.encode_all() {
@@ -264,7 +265,8 @@ impl Disk {
         self.falsified.extend(blocks.iter().map(|block| block.0));
         for sector in Self::span(blocks) {
             if let Some(s) = self.sector_mut(sector) {
-                (s.seen, s.stable) = (stale(s.seen), stale(s.stable));
+                s.seen = stale(s.seen);
+                s.stable = stale(s.stable);
             }
         }
     }
@@ -296,7 +298,8 @@ impl Disk {
     /// Data decays on the disk.
     pub(crate) fn rot(&mut self, sector: u64) {
         let s = self.sector_mut(sector).expect(IS_THERE);
-        (s.seen, s.stable) = (unmarked(s.seen) | ROT, unmarked(s.stable) | ROT);
+        s.seen = unmarked(s.seen) | ROT;
+        s.stable = unmarked(s.stable) | ROT;
         self.falsified.insert(sector / SECTORS);
     }
 
@@ -367,7 +370,8 @@ impl Disk {
                 new.geometry != self.geometry || Some(new.store_mark.identity) != self.store_identity
             };
             if let Some(grown) = known.filter(is_news) {
-                (self.geometry, self.layout) = (grown.geometry, grown.layout());
+                self.geometry = grown.geometry;
+                self.layout = grown.layout();
                 self.store_identity = Some(grown.store_mark.identity);
                 self.reread_intent();
                 self.reread_store_intent();

@@ -308,7 +308,8 @@ impl World {
         }
         let local = self.node_ref(id).clock.local(self.now);
         let noted = self.node_ref(id).state.as_ref().and_then(|state| state.written(self.volume_id, id));
-        let (now, may_hash) = (self.now, self.checksums.may_hash);
+        let now = self.now;
+        let may_hash = self.checksums.may_hash;
         let n = self.node(id);
         n.superblocks = n.disk.superblocks();
         match n.disk.image(&slots) {
@@ -326,7 +327,9 @@ impl World {
                 n.disk.read_sums(&mut image);
                 // Every second node has no room for sums in memory, and reads them again and again.
                 let cache = if id.0.is_multiple_of(2) { SumsCache::new(0) } else { SumsCache::default() };
-                let (me, os_boot, failed) = (n.me(), n.os_boot, n.failed_before.clone());
+                let me = n.me();
+                let os_boot = n.os_boot;
+                let failed = n.failed_before.clone();
                 let is_remembered = n.recent.is_some() && image.trust == SuperblockTrust::Sound;
                 let recent = Some(n.recent.get_or_insert_default().clone());
                 n.replica = Some(Replica::new(Boot {
@@ -446,7 +449,8 @@ impl World {
             n.forget();
         }
         if power {
-            let (now, mut rng) = (self.now, self.rng.fork());
+            let now = self.now;
+            let mut rng = self.rng.fork();
             let n = self.node(id);
             n.disk.lose_cache(&mut rng);
             n.lost_boot = n.incarnation.boot;

@@ -159,7 +159,8 @@ impl World {
             FaultKind::SlowLink => {
                 let factor = rng.between(5, 300);
                 let mut link = self.link(a, b);
-                (link.slow_until, link.slow_factor) = (until, factor);
+                link.slow_until = until;
+                link.slow_factor = factor;
             }
             FaultKind::ConnectionLoss => {
                 let open: Vec<usize> = (0..self.conns.len())
@@ -168,7 +169,8 @@ impl World {
                 if open.is_empty() {
                     return false;
                 }
-                let (conn, keep) = (rng.pick(&open), rng.below(1001));
+                let conn = rng.pick(&open);
+                let keep = rng.below(1001);
                 self.break_conn(conn, keep);
             }
             FaultKind::Partition => {
@@ -196,7 +198,8 @@ impl World {
             FaultKind::CorruptFrame => self.link(a, b).damage = Some(Damage::Flip),
             FaultKind::TruncateFrame => self.link(a, b).damage = Some(Damage::Truncate),
             FaultKind::DuplicateConnection => {
-                let (low, high) = (a.min(b), a.max(b));
+                let low = a.min(b);
+                let high = a.max(b);
                 if !self.node_ref(low).is_running() || !self.node_ref(high).is_running() {
                     return false;
                 }
@@ -255,8 +258,8 @@ impl World {
         let some = u32::try_from(rng.between(1, 3)).unwrap_or(1);
         match kind {
             FaultKind::SlowDisk => {
-                (defects.slow_until, defects.slow_factor) =
-                    (now + rng.skewed(50 * MS, 5 * S), rng.between(5, 200));
+                defects.slow_until = now + rng.skewed(50 * MS, 5 * S);
+                defects.slow_factor = rng.between(5, 200);
             }
             FaultKind::HungIo => defects.hang_until = now + rng.skewed(50 * MS, 12 * S),
             FaultKind::WriteError => defects.write_errors += some,
@@ -346,7 +349,8 @@ impl World {
 
     /// The node's disk is a new one from here on, without files.
     pub(crate) fn empty_disk(&mut self, id: NodeId) {
-        let (geometry, volume) = (self.geometry(), self.volume_id);
+        let geometry = self.geometry();
+        let volume = self.volume_id;
         let n = self.node(id);
         let mut identity = n.disk.identity;
         identity.0[3] = identity.0[3].wrapping_add(1);

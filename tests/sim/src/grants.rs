@@ -58,7 +58,8 @@ impl World {
             self.fenced.remove(&client);
             return true;
         };
-        let (volume, host) = (state.volumes.get(&self.volume_id), host(client));
+        let volume = state.volumes.get(&self.volume_id);
+        let host = host(client);
         if volume.is_some_and(|volume| volume.grant_of(&host).is_some()) {
             self.fenced.retain(|fenced, index| *fenced != client || state.applied <= *index);
         }

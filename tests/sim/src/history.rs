@@ -143,7 +143,8 @@ impl History {
 
     /// The tags that a write writes.
     pub(crate) fn tags(&self, op: usize) -> impl Iterator<Item = u64> + use<> {
-        let (first, count) = (self.ops[op].first, self.ops[op].count);
+        let first = self.ops[op].first;
+        let count = self.ops[op].count;
         (first..first + count).map(move |sector| tag(op, sector))
     }
 
@@ -209,7 +210,8 @@ impl History {
             None => self.zeroes[at(sector)].last().is_some_and(is_later),
         };
         (differ(value, restored) && !is_new).then(|| {
-            let (value, restored) = (self.describe(value), self.describe(restored));
+            let value = self.describe(value);
+            let restored = self.describe(restored);
             format!("sector {sector} holds {value}, though a rollback has brought back {restored}")
         })
     }
@@ -253,7 +255,9 @@ impl History {
     /// The node lets the answer to a write, zeroing or flush go. What follows for the members of the set
     /// holds from here on, whether the client gets it or not.
     pub(crate) fn released(&mut self, op: usize, durable: bool) {
-        let (asked, first, count) = (self.ops[op].asked, self.ops[op].first, self.ops[op].count);
+        let asked = self.ops[op].asked;
+        let first = self.ops[op].first;
+        let count = self.ops[op].count;
         match self.ops[op].kind {
             OpKind::Write | OpKind::Zero => {
                 for sector in first..first + count {

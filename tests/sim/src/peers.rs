@@ -38,7 +38,8 @@ impl World {
             let wait = (blocked - self.now).min(2 * S) + MS;
             return self.dial_after(wait, id, peer);
         }
-        let (n, p) = (self.node_ref(id), self.node_ref(peer));
+        let n = self.node_ref(id);
+        let p = self.node_ref(peer);
         let takes = p.is_running()
             && p.replica.is_some()
             && p.state.as_ref().is_some_and(|s| s.volumes.contains_key(&self.volume_id))
@@ -192,7 +193,8 @@ impl World {
             return;
         }
         self.conns[conn].ends[side].session = None;
-        let (here, there) = (self.conns[conn].ends[side].node, self.conns[conn].ends[1 - side].node);
+        let here = self.conns[conn].ends[side].node;
+        let there = self.conns[conn].ends[1 - side].node;
         let at = (self.now + self.latency(here, there)).max(self.conns[conn].last_at[side]);
         self.queue.push(at, Event::Closed(conn, 1 - side));
     }

@@ -56,7 +56,8 @@ impl World {
         let until = self.now + self.shape.faults_for;
         self.stage = Stage::Faults { until };
         let mut rng = self.rng.fork();
-        let (allowed, always) = (self.options.faults, self.options.always);
+        let allowed = self.options.faults;
+        let always = self.options.always;
         let allowed = if self.options.snapshots { allowed } else { allowed.without_store() };
         let allowed = if self.options.checksums {
             allowed

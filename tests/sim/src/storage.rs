@@ -25,7 +25,8 @@ fn read(op: &DiskOp) -> Vec<BlockRange> {
     match op {
         DiskOp::Read { blocks, .. } => blocks.iter().map(single).collect(),
         DiskOp::FillEdges { blocks, head, tail, .. } => {
-            let (first, last) = (single(blocks.start), single(BlockIndex(blocks.end() - 1)));
+            let first = single(blocks.start);
+            let last = single(BlockIndex(blocks.end() - 1));
             let read = [(*head > 0).then_some(first), (*tail > 0).then_some(last)];
             read.into_iter().flatten().collect()
         }
@@ -83,7 +84,8 @@ impl World {
         self.follow_sums(id, &request, None);
         let latency = self.disk_latency(id, &request.op);
         let n = self.node(id);
-        let (mut tags, mut snapshot) = (None, None);
+        let mut tags = None;
+        let mut snapshot = None;
         match &request.op {
             DiskOp::Write { buf, .. } => {
                 n.retain(*buf);
@@ -129,7 +131,8 @@ impl World {
         let failed = result.is_err();
         if failed {
             self.note(id, format_args!("disk: {:?} fails: {result:?}", pending.request.op));
-            let (now, op) = (self.now, &pending.request.op);
+            let now = self.now;
+            let op = &pending.request.op;
             self.node(id).driver.store_failed |= uses_store(op) || matches!(op, DiskOp::ProvideStore { .. });
             let disk = &mut self.node(id).disk;
             for blocks in refused(disk, &pending.request.op) {
@@ -252,15 +255,18 @@ impl World {
         (head, tail): (u32, u32),
     ) -> Result<DiskResult, DiskErrorKind> {
         let sectors = |bytes: u32| u64::from(bytes) / SECTOR;
-        let (head, tail) = (sectors(head), sectors(tail));
+        let head = sectors(head);
+        let tail = sectors(tail);
         let n = self.node(id);
         let single = |b: BlockIndex| BlockRange { start: b, count: 1 };
-        let (first, last) = (blocks.start, BlockIndex(blocks.end() - 1));
+        let first = blocks.start;
+        let last = BlockIndex(blocks.end() - 1);
         if (head > 0 && !n.disk.is_readable(single(first))) || (tail > 0 && !n.disk.is_readable(single(last)))
         {
             return Err(DiskErrorKind::Io);
         }
-        let (begin, end) = (blocks.start.0 * SECTORS, blocks.end() * SECTORS);
+        let begin = blocks.start.0 * SECTORS;
+        let end = blocks.end() * SECTORS;
         let front: Vec<u64> = (begin..begin + head).map(|s| n.disk.seen(s)).collect();
         let back: Vec<u64> = (end - tail..end).map(|s| n.disk.seen(s)).collect();
         let tags = n.tags_mut(buf);
@@ -279,7 +285,8 @@ impl World {
     ) -> Result<DiskResult, DiskErrorKind> {
         let now = self.now;
         let mut rng = self.rng.fork();
-        let (total, keeps_crc) = (self.shape.geometry.blocks(), self.options.checksums);
+        let total = self.shape.geometry.blocks();
+        let keeps_crc = self.options.checksums;
         let disk = &mut self.node(id).disk;
         if disk.defects.full_until > now && rng.chance(700) {
             disk.write_some(blocks, tags, durable, &mut rng);

@@ -15,7 +15,8 @@ impl World {
 
     /// Gives each replica new turns. From `until` on, every resync has a whole window again.
     pub(crate) fn draw_turns(&mut self, until: Time, seed: u64) {
-        let (mut rng, is_over) = (Rng::new(seed), self.now >= until);
+        let mut rng = Rng::new(seed);
+        let is_over = self.now >= until;
         for id in self.ids() {
             let mut draw = || if is_over { WINDOW_SHARES } else { rng.pick(&[0, 0, 0, 1, 5, WINDOW_SHARES]) };
             let turns = self.ids().map(|target| (target, draw())).filter(|(_, shares)| *shares > 0).collect();

@@ -302,7 +302,8 @@ impl World {
             let half = DRIFT_PPM_MAX.unsigned_abs();
             i64::try_from(rng.between(0, 2 * half)).unwrap_or(0) - DRIFT_PPM_MAX
         };
-        let (committed, boots) = (control.borrow().committed(), control.borrow().boots());
+        let committed = control.borrow().committed();
+        let boots = control.borrow().boots();
         let drifts = rng.chance(500);
         let mut nodes = Vec::new();
         for id in 1..=shape.data {
@@ -591,7 +592,9 @@ impl World {
         n.incarnation = Incarnation::of_start(n.starts, nonce);
         n.phase = Phase::Waiting;
         n.failed_before = None;
-        let (incarnation, os_boot, clock) = (n.incarnation, n.os_boot, n.clock);
+        let incarnation = n.incarnation;
+        let os_boot = n.os_boot;
+        let clock = n.clock;
         self.note(id, format_args!("starts as {incarnation}"));
         self.trace.mix(&[2, id.0, incarnation.boot]);
         Run { incarnation, os_boot, clock }
@@ -615,7 +618,8 @@ impl Simulation for World {
     }
 
     fn outcome(&mut self) -> Outcome {
-        (self.stats.simulated, self.stats.excused_reads) = (self.now, self.history.excused_reads);
+        self.stats.simulated = self.now;
+        self.stats.excused_reads = self.history.excused_reads;
         let trace = std::mem::replace(&mut self.trace, Trace::new(false));
         let (hash, trace) = trace.finish();
         let strikes = (0u32..).zip(&self.strikes).zip(&self.struck);

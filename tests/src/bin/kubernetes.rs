@@ -12,7 +12,8 @@ fn main() -> Result<()> {
     let driver = std::env::args().nth(1).context("usage: kubernetes BLKREPL_CSI [MACHINES]")?;
     let machines = std::env::args().nth(2).map_or(Ok(3), |count| count.parse())?;
     let mut cluster = Kubernetes::start(&Path::new(&driver).canonicalize()?, machines)?;
-    let (pid, variables) = (std::process::id(), cluster.sh("echo DIR=$DIR API=$API")?);
+    let pid = std::process::id();
+    let variables = cluster.sh("echo DIR=$DIR API=$API")?;
     println!(
         "{variables} nsenter --net --target {pid} bash --rcfile {}\n{ORDERS}",
         script("shell.sh").display()

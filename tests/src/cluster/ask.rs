@@ -192,7 +192,8 @@ impl Cluster {
     /// After [`START_LIMIT`].
     pub fn create_volume(&self, volume: &str, size: u64, replicas: &[&str]) -> Result<()> {
         let first = replicas.first().ok_or_else(|| anyhow!("a volume without replicas"))?;
-        let (size, replicas) = (size.to_string(), replicas.join(","));
+        let size = size.to_string();
+        let replicas = replicas.join(",");
         wait_for("the cluster to accept a volume", START_LIMIT, || {
             if self.status_of(first)?.volume(volume).is_err() {
                 let args = ["volume", "create", volume, "--size", &size, "--replicas", &replicas];

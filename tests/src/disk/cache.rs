@@ -64,7 +64,8 @@ impl Cache {
 
     /// Everything goes to the medium, neighbours in one piece.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let (mut start, mut piece) = (0, Vec::new());
+        let mut start = 0;
+        let mut piece = Vec::new();
         for (sector, bytes) in std::mem::take(&mut self.volatile) {
             if start + (piece.len() / SECTOR) as u64 != sector {
                 self.medium.write_all_at(&piece, start * SECTOR as u64)?;
@@ -78,7 +79,8 @@ impl Cache {
 
     /// Empties the cache: each sector goes to the medium or is lost, as `keep` says; numbers of both.
     pub(super) fn lose(&mut self, mut keep: impl FnMut() -> bool) -> (u64, u64) {
-        let (mut kept, mut lost) = (0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
         for (sector, bytes) in std::mem::take(&mut self.volatile) {
             if keep() && self.medium.write_all_at(&bytes, sector * SECTOR as u64).is_ok() {
                 kept += 1;

@@ -199,10 +199,11 @@ fn work(request: &Request, payload: &mut [u8], inner: &Inner) -> io::Result<Resu
         state.counts.failed += 1;
         return Ok(Err(errno));
     }
-    let (offset, len) = (request.offset, u64::from(request.len));
+    let offset = request.offset;
+    let len = u64::from(request.len);
     let sector = SECTOR as u64;
     let outside = offset.checked_add(len).is_none_or(|end| end > inner.len);
-    if request.kind != CMD_FLUSH && (outside || offset % sector != 0 || len % sector != 0) {
+    if request.kind != CMD_FLUSH && (outside || !offset.is_multiple_of(sector) || len % sector != 0) {
         return Ok(Err(EINVAL));
     }
     let fua = request.flags & FLAG_FUA != 0;

@@ -61,10 +61,8 @@ impl Kubernetes {
             _ => "/api/v1/namespaces/default/",
         };
         let format = if method == "PATCH" { "merge-patch+json" } else { "json" };
-        let (mut stream, body) = (
-            TcpStream::connect("127.0.0.1:8001")?,
-            if body.is_null() { String::new() } else { body.to_string() },
-        );
+        let mut stream = TcpStream::connect("127.0.0.1:8001")?;
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         stream.set_read_timeout(Some(LIMIT))?;
         let head =
             format!("Host: localhost\nContent-Type: application/{format}\nContent-Length: {}", body.len());
@@ -163,7 +161,8 @@ impl Kubernetes {
     /// Waits until all nodes and hosts take part, all replicas are in sync, and no machine has a taint.
     pub fn until_whole(&self) -> Result<()> {
         self.until("a whole cluster", || {
-            let (status, machines) = (self.blkrepl("m1", "status")?, self.list("nodes")?);
+            let status = self.blkrepl("m1", "status")?;
+            let machines = self.list("nodes")?;
             let all = |kind: &str| status[kind].as_array().into_iter().flatten();
             ensure!(
                 all("nodes").filter(|it| it["reachable"] == true && it["votes"] == true).count()

@@ -74,7 +74,8 @@ impl Writer {
     /// Waits until the database commits, and fails if it lacks a row that this client has seen committed.
     pub fn check(mut self, cluster: &Kubernetes) -> Result<()> {
         self.0.end(Signal::KILL, LIMIT)?;
-        let (next, committed) = (query(cluster, INSERT)?.parse::<u64>()?, self.committed());
+        let next = query(cluster, INSERT)?.parse::<u64>()?;
+        let committed = self.committed();
         ensure!(
             next > committed && committed > 0,
             "{committed} rows were committed, and {} are left",
@@ -86,7 +87,9 @@ impl Writer {
 
 /// Kills the database's machine under load, and boots it after the failover. Returns the time until the next commit.
 pub fn lose_machine(cluster: &mut Kubernetes) -> Result<Duration> {
-    let (writer, machine, begun) = (Writer::start(cluster)?, cluster.machine_of(POD)?, Instant::now());
+    let writer = Writer::start(cluster)?;
+    let machine = cluster.machine_of(POD)?;
+    let begun = Instant::now();
     cluster.kill(&machine)?;
     cluster.until("another machine", || Ok(cluster.machine_of(POD)? != machine))?;
     writer.check(cluster)?;

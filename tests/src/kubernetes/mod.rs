@@ -81,12 +81,14 @@ pub struct Kubernetes {
 impl Kubernetes {
     /// Starts so many machines, and waits until they take pods.
     pub fn start(driver: &Path, machines: u8) -> Result<Self> {
-        let (dir, images) = (scratch_dir()?, tempfile::tempdir_in(target_dir()?)?);
+        let dir = scratch_dir()?;
+        let images = tempfile::tempdir_in(target_dir()?)?;
         // mmdebstrap may need the real network.
         make_images(driver, &images.path().join("all"))?;
         let alive = File::create(dir.path().join("alive"))?;
         alive.lock()?;
-        let (bridge, (devices, running)) = (Bridge::new(machines)?, Default::default());
+        let bridge = Bridge::new(machines)?;
+        let (devices, running) = Default::default();
         let mut it = Self { bridge, devices, running, sysctls: sysctls(), _alive: alive, dir };
         it.sh("cd $DIR; mkdir logs state; mount -t tmpfs state state")?;
         std::os::unix::fs::symlink(images.path().join("all"), it.dir().join("state/images.tar"))?;
@@ -127,7 +129,8 @@ impl Kubernetes {
 
     /// Turns a machine on, and plugs its cable in.
     pub fn boot(&mut self, machine: &str) -> Result<()> {
-        let (run, at) = (self.dir().join("state").join(machine).join("run"), number(machine));
+        let run = self.dir().join("state").join(machine).join("run");
+        let at = number(machine);
         self.sh(&format!("rm -rf {}; ip link set v{at} up", run.display()))?;
         let (devices, first) = self.bridge.host(at).within(|| {
             let devices = Devices::start(&run, &self.dir().join(machine).join("host"))?;

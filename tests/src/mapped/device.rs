@@ -87,7 +87,8 @@ impl Mapped {
             self.device.display(),
             device.display()
         );
-        (self.device, self.keeper) = (device, Some(keeper));
+        self.device = device;
+        self.keeper = Some(keeper);
         Ok(())
     }
 

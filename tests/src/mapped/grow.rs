@@ -30,7 +30,9 @@ pub fn run() -> Result<()> {
     MappedFs::format(FileSystem::Ext4, mapped.device())?;
     let at = Path::new("/mnt/grown");
     let fs = MappedFs::mount(FileSystem::Ext4, mapped.device(), at)?;
-    let (old, new, source) = (at.join("old"), at.join("new"), cluster.dir().join("source"));
+    let old = at.join("old");
+    let new = at.join("new");
+    let source = cluster.dir().join("source");
     files::make_random(&old, SIZE / 2, 1)?;
     let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
     let started = std::time::Instant::now();

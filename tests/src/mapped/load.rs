@@ -36,9 +36,13 @@ struct Ticker {
 impl Ticker {
     fn start(path: &Path) -> Result<Self> {
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(path)?;
-        let (stop, longest) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Duration::ZERO)));
-        let (begun, epoch) = (Arc::new(AtomicU64::new(0)), Instant::now());
-        let (ends, worst, at) = (Arc::clone(&stop), Arc::clone(&longest), Arc::clone(&begun));
+        let stop = Arc::new(AtomicBool::new(false));
+        let longest = Arc::new(Mutex::new(Duration::ZERO));
+        let begun = Arc::new(AtomicU64::new(0));
+        let epoch = Instant::now();
+        let ends = Arc::clone(&stop);
+        let worst = Arc::clone(&longest);
+        let at = Arc::clone(&begun);
         let thread = std::thread::spawn(move || {
             while !ends.load(Ordering::SeqCst) {
                 let start = Instant::now();

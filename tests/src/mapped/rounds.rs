@@ -96,7 +96,8 @@ fn faults(name: &str, count: u32, cluster: &mut Cluster, mapped: &mut Mapped, lo
             cluster.wait_in_sync(SYNC_LIMIT)?;
         }
         pauses.sort_unstable();
-        let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
+        let median = pauses[pauses.len() / 2];
+        let longest = pauses[pauses.len() - 1];
         let pauses = format!("pause {} at the median, {} at most", human(median), human(longest));
         measured(name, &format!("{fault:?} x {count}: {pauses}"));
     }

@@ -105,7 +105,8 @@ impl Load {
         let mut random = Random::new(self.seed);
         let pool = (0..8 << 10).flat_map(|_| random.next().to_le_bytes()).collect();
         let len = usize::try_from(self.area.end - self.area.start)?;
-        let (model, flights) = (Model::new(len), HashMap::new());
+        let model = Model::new(len);
+        let flights = HashMap::new();
         let mut run =
             Run { load: self, random, pool, model, flights, cookie: 0, outcome: Outcome::default() };
         while run.outcome.answered < requests || !stop.load(Ordering::Relaxed) {
@@ -121,7 +122,8 @@ impl Load {
     /// The error that a request must be answered with, 0 if it must be done.
     fn error_of(&self, request: &Request, contexts: bool) -> u32 {
         let Request { flags, command, offset, len, .. } = *request;
-        let (chunks, extended) = (self.form.chunks(), self.form == Form::Extended);
+        let chunks = self.form.chunks();
+        let extended = self.form == Form::Extended;
         let own = match command {
             NBD_CMD_READ if chunks => NBD_CMD_FLAG_DF,
             NBD_CMD_WRITE if extended => NBD_CMD_FLAG_PAYLOAD_LEN,

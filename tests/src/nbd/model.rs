@@ -71,7 +71,8 @@ impl Model {
         }
         let mut judged = 0;
         for part in parts {
-            let (expected, found) = (part.start - start..part.end - start, part.start - start);
+            let expected = part.start - start..part.end - start;
+            let found = part.start - start;
             let data = &data[found..found + part.len()];
             ensure!(read.expected[expected] == *data, "bytes {part:?} of the area are not what was written");
             judged += part.len();

@@ -104,7 +104,8 @@ impl Talk {
             let head = self.wire.take(20)?;
             ensure!(number(&head[..8]) == NBD_REP_MAGIC, broken("magic of an option's reply", &head));
             ensure!(short(&head[8..12]) == option, broken("the option replied to", &head));
-            let (kind, len) = (short(&head[12..16]), short(&head[16..20]));
+            let kind = short(&head[12..16]);
+            let len = short(&head[16..20]);
             let data = self.wire.take(len as usize)?;
             let error = kind & NBD_REP_FLAG_ERROR != 0;
             if error {

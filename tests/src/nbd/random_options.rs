@@ -94,7 +94,8 @@ fn shout(address: &Address, bytes: &[u8]) -> Result<()> {
     ensure!(said.starts_with(&greeting) || said.is_empty(), "no greeting: {said:02x?}");
     let mut rest = said.get(greeting.len()..).unwrap_or_default();
     while rest.len() >= 20 && rest.starts_with(&NBD_REP_MAGIC.to_be_bytes()) {
-        let (kind, len) = (short(&rest[12..16]), short(&rest[16..20]) as usize);
+        let kind = short(&rest[12..16]);
+        let len = short(&rest[16..20]) as usize;
         ensure!(kind & !NBD_REP_FLAG_ERROR <= 10, "a reply of type {kind:#x}");
         ensure!(len <= 16 << 10, "a reply of {len} bytes");
         rest = rest.get(20 + len..).unwrap_or_default();
@@ -137,7 +138,8 @@ fn any_option(export: &str, form: Form, random: &mut Random) -> (u32, Vec<u8>, u
 /// Options in any order, all sent before the first reply is read, in pieces; then one of the ways to end.
 fn by_the_rules(address: &Address, export: &str, random: &mut Random) -> Result<()> {
     let mut form = Form::Simple;
-    let (mut bytes, mut due) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut due = Vec::new();
     for _ in 0..random.below(12) {
         let (option, data, kind) = any_option(export, form, random);
         match (option, kind) {

@@ -277,9 +277,13 @@ impl Session {
 
     fn simple(&mut self) -> Result<Option<Reply>> {
         let head = self.wire.take(16)?;
-        let (error, cookie, form) = (short(&head[4..8]), number(&head[8..16]), self.form);
+        let error = short(&head[4..8]);
+        let cookie = number(&head[8..16]);
+        let form = self.form;
         let pending = self.pending(cookie)?;
-        let (command, len, begun) = (pending.command, pending.len, pending.reply.pieces);
+        let command = pending.command;
+        let len = pending.len;
+        let begun = pending.reply.pieces;
         if form == Form::Structured {
             let payload = matches!(command, NBD_CMD_READ | NBD_CMD_BLOCK_STATUS);
             ensure!(!payload, "a simple reply to command {command} among structured ones");
@@ -302,7 +306,9 @@ impl Session {
 
     fn chunk(&mut self, head_len: usize) -> Result<Option<Reply>> {
         let head = self.wire.take(head_len)?;
-        let (flags, kind, cookie) = (tiny(&head[4..6]), tiny(&head[6..8]), number(&head[8..16]));
+        let flags = tiny(&head[4..6]);
+        let kind = tiny(&head[6..8]);
+        let cookie = number(&head[8..16]);
         let len = if head_len == 32 { number(&head[24..32]) } else { number(&head[16..20]) };
         ensure!(flags & !NBD_REPLY_FLAG_DONE == 0, "flags {flags:#x} of a chunk");
         ensure!(len <= 33 << 20, "a chunk of {len} bytes");

@@ -47,8 +47,9 @@ impl Proxy {
     /// Lets that happen, until [`Self::heal`]. A client's link is cut where its bits would be flipped, since NBD has no
     /// checksums.
     pub fn suffer(&self, mishap: Mishap, random: &mut Random) {
-        let (is_nbd, is_forward, now) =
-            (self.traffic() == Traffic::Nbd, random.chance(1, 2), self.condition());
+        let is_nbd = self.traffic() == Traffic::Nbd;
+        let is_forward = random.chance(1, 2);
+        let now = self.condition();
         let way = if is_forward { Direction::Forward } else { Direction::Back };
         match mishap {
             Mishap::Silent => self.set(Condition::black_hole()),

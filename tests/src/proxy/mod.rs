@@ -244,7 +244,8 @@ impl Proxy {
         let mut state = self.shared.lock();
         let held = state.condition != Condition::default();
         state.condition = Condition::default();
-        (state.corrupt, state.truncate) = ([0; 2], [0; 2]);
+        state.corrupt = [0; 2];
+        state.truncate = [0; 2];
         for connection in &state.connections {
             if connection.is_half() || (held && broken) {
                 connection.end();
@@ -321,7 +322,8 @@ fn open(dialer: TcpStream, to: SocketAddr, shared: &Arc<Shared>) {
         state.connections.push(Arc::clone(&connection));
     }
     for direction in [Direction::Forward, Direction::Back] {
-        let (connection, shared) = (Arc::clone(&connection), Arc::clone(shared));
+        let connection = Arc::clone(&connection);
+        let shared = Arc::clone(shared);
         std::thread::spawn(move || pump::run(&connection, direction, &shared));
     }
 }

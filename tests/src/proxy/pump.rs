@@ -124,7 +124,8 @@ fn treat(connection: &Connection, direction: Direction, shared: &Shared, piece: 
     let way = direction as usize;
     if state.corrupt[way] > 0 {
         state.corrupt[way] -= 1;
-        let (byte, bit) = (state.random.below(piece.len() as u64), state.random.below(8));
+        let byte = state.random.below(piece.len() as u64);
+        let bit = state.random.below(8);
         piece[usize::try_from(byte).unwrap_or(0)] ^= 1 << bit;
     }
     if state.truncate[way] > 0 {

@@ -146,7 +146,8 @@ fn check_unit(unit: u64, base: Value, ops: &[&HistoryOp]) -> Result<(), Finding>
     for op in ops {
         if let Access::Write(value) = op.access {
             let end = op.end.unwrap_or(u64::MAX);
-            let (sent, acked) = (op.start, op.acked);
+            let sent = op.start;
+            let acked = op.acked;
             let cluster = Cluster { value, sent, acked, read: false, first_end: end, last_start: sent };
             let twice = clusters.insert(value, cluster);
             assert!(twice.is_none(), "{value} was written twice to unit {unit}: numbers must be unique");
@@ -311,7 +312,8 @@ mod tests {
     #[test]
     fn agrees_with_trying_all_orders_on_random_small_histories() {
         let mut random = crate::bits::Random::new(11);
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for _ in 0..20_000 {
             let writes = 1 + random.below(3);
             let total = writes + 1 + random.below(4);
@@ -323,7 +325,8 @@ mod tests {
             let ops: Vec<HistoryOp> = (0..total)
                 .zip(times.chunks_exact(2))
                 .map(|(index, pair)| {
-                    let (start, end) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+                    let start = pair[0].min(pair[1]);
+                    let end = pair[0].max(pair[1]);
                     if index < writes {
                         match random.below(6) {
                             0 => write(index + 1, start, None),

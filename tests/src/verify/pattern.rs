@@ -170,7 +170,8 @@ mod tests {
     #[test]
     fn a_torn_unit_is_found_at_any_place() {
         let pattern = Pattern::new(7, 4096);
-        let (old, new) = (unit(&pattern, 3, Value::Tag(1)), unit(&pattern, 3, Value::Tag(2)));
+        let old = unit(&pattern, 3, Value::Tag(1));
+        let new = unit(&pattern, 3, Value::Tag(2));
         for cut in (RECORD_LEN..4096).step_by(RECORD_LEN) {
             let mut mixed = new[..cut].to_vec();
             mixed.extend_from_slice(&old[cut..]);

@@ -94,7 +94,8 @@ impl Machine {
     pub(super) fn kill(&mut self) -> Result<()> {
         self.send_kill()?;
         self.wait(KILL_LIMIT)?;
-        let (group, deadline) = (self.child.id(), Instant::now() + KILL_LIMIT);
+        let group = self.child.id();
+        let deadline = Instant::now() + KILL_LIMIT;
         while group_runs(group) {
             if Instant::now() >= deadline {
                 bail!("processes of the machine (group {group}) still run after {KILL_LIMIT:?}");

@@ -373,7 +373,8 @@ impl Vm {
     /// The ends of both, for messages.
     #[must_use]
     pub fn consoles(&self) -> String {
-        let (console, log) = (text_of(&self.files.console), text_of(&self.files.log));
+        let console = text_of(&self.files.console);
+        let log = text_of(&self.files.log);
         format!("its console:\n{}\nits log:\n{}", tail(&console), tail(&log))
     }
 
@@ -404,7 +405,10 @@ impl Vm {
             words.push("vm.mode=quick".to_owned());
         }
         words.extend(self.options.words.iter().cloned());
-        let (image, options, files, drives) = (&self.image, &self.options, &self.files, &self.drives);
+        let image = &self.image;
+        let options = &self.options;
+        let files = &self.files;
+        let drives = &self.drives;
         match options.kind {
             Kind::Uml => uml::command(image, options, self.processor.as_ref(), files, drives, &words),
             Kind::Qemu => Ok(qemu::command(image, options, files, drives, &words)),

@@ -67,7 +67,8 @@ impl Share {
     /// Writes a command down. `grace` is what the machine may need beyond `limit` to tell that it was too late.
     pub(super) fn put(&self, command: &str, limit: Duration, grace: Duration) -> Result<Job> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let (path, text) = (self.path(number, "cmd"), format!("{command}\n"));
+        let path = self.path(number, "cmd");
+        let text = format!("{command}\n");
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
         let started = Instant::now();
         Ok(Job { number, shown: command.to_owned(), deadline: started + limit + grace, started, limit })
@@ -85,7 +86,8 @@ impl Share {
             let bytes = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
             Ok(String::from_utf8_lossy(&bytes).into_owned())
         };
-        let (stdout, stderr) = (read("out")?, read("err")?);
+        let stdout = read("out")?;
+        let stderr = read("err")?;
         if LATE.contains(&code) && job.started.elapsed() >= job.limit {
             bail!("{} still ran after {:?}\nstdout: {stdout}\nstderr: {stderr}", job.shown, job.limit);
         }

@@ -21,7 +21,8 @@ fn the_chart_refuses_wrong_values_and_plugs_into_the_operator() -> Result<()> {
             COMMAND_LIMIT,
         )
     };
-    let (plain, watched) = (render("")?.ok()?.stdout, render("-a monitoring.coreos.com/v1")?.ok()?.stdout);
+    let plain = render("")?.ok()?.stdout;
+    let watched = render("-a monitoring.coreos.com/v1")?.ok()?.stdout;
     ensure!(
         plain.contains(concat!("localhost/blkrepl:", env!("CARGO_PKG_VERSION"), "\"")),
         "update Chart.yaml"

@@ -39,7 +39,8 @@ fn run(way: Way) -> Result<()> {
     for (kind, mut object) in
         [("PersistentVolumeClaim", claim("a", &json!({}))), ("Pod", pod("a", "m1", "a", writes))]
     {
-        (object["apiVersion"], object["kind"]) = (json!("v1"), json!(kind));
+        object["apiVersion"] = json!("v1");
+        object["kind"] = json!(kind);
         std::fs::write(vm.share().join(format!("{kind}.json")), object.to_string())?;
     }
     vm.boot()?;

@@ -34,10 +34,8 @@ impl Csi {
             fleet,
             "exec $DRIVER plugin --endpoint unix://csi.sock --admin driver --host a --host-dir a",
         );
-        let (plugin, runtime) = (
-            Proc::spawn("plugin", &mut command, &fleet.home("plugin.log"))?,
-            tokio::runtime::Runtime::new()?,
-        );
+        let plugin = Proc::spawn("plugin", &mut command, &fleet.home("plugin.log"))?;
+        let runtime = tokio::runtime::Runtime::new()?;
         let endpoint = Endpoint::from_shared(format!("unix://{}", fleet.home("csi.sock").display()))?;
         let channel = wait_for("the socket", COMMAND_LIMIT, || Ok(runtime.block_on(endpoint.connect())?))?;
         Ok(Self { channel, runtime, plugin })
@@ -128,15 +126,18 @@ fn at(id: &str, place: &str) -> VolumeAt {
 #[test]
 fn the_controller_service_follows_the_specification() {
     with_plugin("csi_controller", &[], |fleet, _| {
-        let (csi, ext4) = (Csi::start(fleet)?, || capability("", 1));
+        let csi = Csi::start(fleet)?;
+        let ext4 = || capability("", 1);
         let methods = "CreateVolume DeleteVolume ControllerPublishVolume ControllerUnpublishVolume ControllerGetVolume \
             ValidateVolumeCapabilities ControllerExpandVolume CreateSnapshot DeleteSnapshot NodeStageVolume \
             NodeUnstageVolume NodePublishVolume NodeUnpublishVolume NodeExpandVolume NodeGetVolumeStats";
         methods.split(' ').try_for_each(|method| csi.fails(InvalidArgument, method, &Empty {}))?;
         csi.fails(Code::Unimplemented, "ControllerModifyVolume", &Empty {})?;
 
-        let (first, text) = (new(&"\u{e4} /".repeat(32), ext4()), |id: &str| Text { id: id.into() });
-        let (id, other) = (csi.create(&first)?, || new("other", ext4()));
+        let first = new(&"\u{e4} /".repeat(32), ext4());
+        let text = |id: &str| Text { id: id.into() };
+        let id = csi.create(&first)?;
+        let other = || new("other", ext4());
         let from = |id: &str| Some(VolumeContentSource { snapshot: Some(text(id)), volume: None });
         for (code, request) in [
             (AlreadyExists, CreateVolumeRequest { capacity_range: range(32 * MIB, 0), ..first.clone() }),

@@ -97,7 +97,8 @@ fn clocks(vm: &Vm) -> Result<()> {
     let first = now()?;
     std::thread::sleep(CLOCK_PAUSE);
     let second = now()?;
-    let (here, there) = ((second.0 - first.0).as_secs_f64(), second.1 - first.1);
+    let here = (second.0 - first.0).as_secs_f64();
+    let there = second.1 - first.1;
     ensure!((here - there).abs() < CLOCK_SLACK, "{there:.2} s passed in the machine, {here:.2} s here");
     let slept = Instant::now();
     vm.ok("sleep 1")?;

@@ -214,7 +214,8 @@ fn cut_early(vm: &mut Vm, round: u32, random: &mut Random) -> Result<Vec<u64>> {
     let started = reported(vm.log());
     let mut told = Vec::new();
     for cut in 0.. {
-        let (before, last) = (reported(vm.log()), told.last().copied().unwrap_or(0));
+        let before = reported(vm.log());
+        let last = told.last().copied().unwrap_or(0);
         let words = format!("write /disk/early{round} /dev/vm-log {last}");
         let job = vm.start(&command(&words), ROUND_LIMIT)?;
         if cut > 0 {

@@ -153,12 +153,14 @@ fn of_changes_that_are_asked_for_together_all_are_made_or_none() {
 #[test]
 fn a_refusal_has_its_kind_with_json() {
     with_cluster("refusal_kinds", ClusterOptions::sized(SIZE), |cluster| {
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         let check = |cluster: &Cluster, node: &str, asked: &str, kind: &str| {
             let args: Vec<&str> = asked.split_whitespace().chain(["--json"]).collect();
             let done = cluster.cli(node, &args)?;
             let told: Value = serde_json::from_str(&done.stdout).context(done.text())?;
-            let (found, text) = (&told["error"]["kind"], told["error"]["text"].as_str());
+            let found = &told["error"]["kind"];
+            let text = told["error"]["text"].as_str();
             refused(&done, &[text.context("a text")?])?;
             ensure!(found == kind, "{asked}: {found}, expected {kind}: {}", done.stderr);
             Ok(())

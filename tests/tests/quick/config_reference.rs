@@ -29,7 +29,8 @@ fn rows(section: &str) -> String {
     let source = fs::read_to_string(workspace().join(format!("ctl/host/src/config/{module}.rs")))
         .expect("the module exists");
     let (_, fields) = source.split_once(&format!("struct {name} {{\n")).expect("the module has the struct");
-    let (mut rows, mut comment) = (String::new(), Vec::new());
+    let mut rows = String::new();
+    let mut comment = Vec::new();
     for line in fields.lines().take_while(|line| *line != "}").map(str::trim) {
         if let Some(text) = line.strip_prefix("/// ") {
             comment.push(text);

@@ -47,7 +47,8 @@ fn the_example_has_every_key() {
 
 #[test]
 fn optional_lines_show_the_defaults() {
-    let (plain, whole) = (parse(EXAMPLE).unwrap(), parse(&whole()).unwrap());
+    let plain = parse(EXAMPLE).unwrap();
+    let whole = parse(&whole()).unwrap();
     let with_the_examples = NodeConfig {
         http: whole.http.clone(),
         sums_cache: whole.sums_cache,

@@ -140,7 +140,8 @@ fn in_sync(fleet: &mut Fleet) -> Result<()> {
 
 /// Every example once, without the program's name, in the order of the help.
 fn examples() -> Vec<String> {
-    let (tree, mut seen) = (tree(), BTreeSet::new());
+    let tree = tree();
+    let mut seen = BTreeSet::new();
     // An example of a noun, such as `volume`, repeats one of a verb, and has its place there.
     let (nouns, verbs): (Vec<_>, Vec<_>) =
         listed_commands(&tree).into_iter().partition(|(_, command)| command.has_subcommands());
@@ -167,7 +168,8 @@ fn entry_of(line: &str) -> Option<&'static str> {
 
 /// The shell that runs an example on a machine, with the test's addresses and paths, smaller sizes and shorter times.
 fn shell(fleet: &Fleet, node: &str, line: &str) -> Result<Command> {
-    let (home, work) = (fleet.home(node), fleet.home("work"));
+    let home = fleet.home(node);
+    let work = fleet.home("work");
     fs::create_dir_all(&work)?;
     let home = home.display();
     let paths = match line.split(' ').next() {

@@ -57,7 +57,8 @@ fn a_dry_run_tells_the_whole_plan_and_changes_nothing() {
         let epochs = |fleet: &Fleet| -> Result<Vec<u64>> {
             Ok(fleet.status("wit3")?.volumes.iter().map(|volume| volume.epoch).collect())
         };
-        let (before, moved) = (epochs(fleet)?, NEIGHBOURS[0].0);
+        let before = epochs(fleet)?;
+        let moved = NEIGHBOURS[0].0;
         let plan = ask(fleet, "node remove db2 --dry-run")?.ok()?.stdout;
         let line =
             plan.lines().find(|line| line.starts_with(&format!("volume {moved} ("))).unwrap_or_default();
@@ -80,7 +81,8 @@ fn what_was_given_up_can_be_made_again_at_once() {
         fleet.found_three()?;
         for _ in 0..5 {
             // What follows a creation meets the epoch in which the second replica joins.
-            let (create, delete) = ("volume create x --size 1MiB", "volume delete x");
+            let create = "volume create x --size 1MiB";
+            let delete = "volume delete x";
             for line in [create, delete, create, "volume set x --peer-timeout 5000", delete] {
                 ask(fleet, line)?.ok()?;
             }
@@ -101,7 +103,8 @@ fn what_was_given_up_can_be_made_again_at_once() {
 fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_copy() {
     with_fleet("deleted_while_away", |fleet| {
         fleet.found_three()?;
-        let (home, content) = (fleet.home("db2"), vec![0xbd; 1 << 20]);
+        let home = fleet.home("db2");
+        let content = vec![0xbd; 1 << 20];
         let adopted = home.with_file_name("adopted.img");
         fs::write(&adopted, &content)?;
         ask(fleet, &format!("volume create x-adopted --adopt db2:{}", adopted.display()))?.ok()?;
@@ -146,8 +149,10 @@ fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_
 fn the_files_of_a_deleted_volume_go_when_their_file_system_is_mounted_late() {
     with_fleet("deleted_and_late", |fleet| {
         fleet.found_three()?;
-        let (home, keys) = (fleet.home("db2"), ["data", "meta"]);
-        let (mount, aside) = (home.with_file_name("mount"), home.with_file_name("aside"));
+        let home = fleet.home("db2");
+        let keys = ["data", "meta"];
+        let mount = home.with_file_name("mount");
+        let aside = home.with_file_name("aside");
         fs::create_dir(&mount)?;
         let sections = keys.map(|key| format!("\n[volume.{key}]\n{key} = '{}/{key}'\n", mount.display()));
         fs::write(home.join("node.toml"), fs::read_to_string(home.join("node.toml"))? + &sections.concat())?;
@@ -189,7 +194,8 @@ fn a_replica_that_was_removed_while_its_node_was_away_goes_unless_it_may_be_the_
             ask(fleet, &format!("volume remove-replica {VOLUME} --on db2"))?.ok()
         })?;
         // The disk of db1 is missing when db2 returns.
-        let (only, aside) = (fleet.home("db1").join(format!("{VOLUME}.data")), fleet.home("aside"));
+        let only = fleet.home("db1").join(format!("{VOLUME}.data"));
+        let aside = fleet.home("aside");
         fleet.end("db1", Signal::TERM)?;
         fs::rename(&only, &aside)?;
         ["db1", "db2"].into_iter().try_for_each(|node| fleet.serve(node))?;

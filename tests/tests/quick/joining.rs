@@ -41,7 +41,8 @@ fn token(fleet: &Fleet, node: &str) -> Result<String> {
 fn a_wrong_address_uses_no_token_up_and_a_join_can_be_corrected() {
     with_fleet("corrected_joins", |fleet| {
         fleet.found("db1")?;
-        let (first, home) = (token(fleet, "db2")?, fleet.home("db2").display().to_string());
+        let first = token(fleet, "db2")?;
+        let home = fleet.home("db2").display().to_string();
         let config = fleet.home("db2").join("node.toml").display().to_string();
         let at = |fleet: &Fleet, first: &[&str], listen: &str| {
             fleet.run(&[first, &["--listen", listen, "--dir", &home, "--config", &config]].concat())
@@ -51,7 +52,8 @@ fn a_wrong_address_uses_no_token_up_and_a_join_can_be_corrected() {
             refused(&at(fleet, command, "192.0.2.1")?, &["no address of this machine", "ip -brief address"])?;
             refused(&at(fleet, command, "127.255.255.255")?, &["no address of this machine"])?;
         }
-        let (listen, taken) = (fleet.address("db2"), fleet.home("db1").display().to_string());
+        let listen = fleet.address("db2");
+        let taken = fleet.home("db1").display().to_string();
         let in_use =
             fleet.run(&["join", &first, "--listen", &listen, "--dir", &taken, "--config", &config])?;
         refused(&in_use, &[&taken])?;
@@ -83,7 +85,8 @@ fn a_wrong_address_uses_no_token_up_and_a_join_can_be_corrected() {
 fn a_node_behind_forwarded_ports_is_reached_at_the_address_that_it_advertises() {
     with_fleet("advertised_join", |fleet| {
         fleet.found("db1")?;
-        let (inner, outer) = (fleet.address("db2"), fleet.address("router9"));
+        let inner = fleet.address("db2");
+        let outer = fleet.address("router9");
         let forward = |traffic, port: u16| {
             Proxy::start(
                 "router",
@@ -124,8 +127,8 @@ fn a_node_that_the_cluster_does_not_reach_says_so() {
             ensure!(text.contains(&reason) && !text.contains("founder"), "{line}: {text}");
             ensure!((done.code() == 0) == succeeds, "{line}: {text}");
         }
-        let (from, to) =
-            (format!("{outer}:7100").parse()?, format!("{}:7100", fleet.address("db2")).parse()?);
+        let from = format!("{outer}:7100").parse()?;
+        let to = format!("{}:7100", fleet.address("db2")).parse()?;
         let _router = Proxy::start("router", Traffic::Control, from, to, 1)?;
         fleet.wait_part("db2")?;
         let status = fleet.ask("db2", &["status"])?.stdout;

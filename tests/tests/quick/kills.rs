@@ -43,7 +43,8 @@ fn one_round(
     let before = cluster.volume_status()?;
     let was_primary = before.primary.as_deref() == Some(&victim);
     let [whole, partial] = verifiers;
-    let (load, partial_load) = (whole.start(), partial.start());
+    let load = whole.start();
+    let partial_load = partial.start();
     load.wait_progress(300, FAILOVER_LIMIT)?;
     partial_load.wait_progress(100, FAILOVER_LIMIT)?;
 

@@ -59,7 +59,8 @@ fn labels_select_volumes_and_outlast_a_rename_an_apply_and_a_node_that_is_away()
         ensure!(text.contains("labels: app=web,beta=\n") && !text.contains("\nvolume db"), "{text}");
 
         run(cluster, "n1", "volume rename wal --to log")?;
-        let (file, exported) = (cluster.dir().join("cluster.toml"), run(cluster, "n1", "export")?);
+        let file = cluster.dir().join("cluster.toml");
+        let exported = run(cluster, "n1", "export")?;
         let added = "[volume.new]\nsize = \"4MiB\"\nlabels = { com.example.n = 7 }\n";
         std::fs::write(&file, exported + added)?;
         run(cluster, "n1", "volume set db --remove-label com.example/tier --label stray=1")?;
@@ -75,7 +76,8 @@ fn labels_select_volumes_and_outlast_a_rename_an_apply_and_a_node_that_is_away()
         let list = json_of(cluster, "n2", "volume list")?;
         let labels: Value =
             list.as_array().into_iter().flatten().map(|volume| volume["labels"].clone()).collect();
-        let (db, log) = (json!({"app": "shop", "com.example/tier": "gold"}), json!({"app": "shop"}));
+        let db = json!({"app": "shop", "com.example/tier": "gold"});
+        let log = json!({"app": "shop"});
         ensure!(labels == json!([db, log, {"com.example.n": "7"}, {"beta": ""}]), "{labels}");
         Ok(())
     });

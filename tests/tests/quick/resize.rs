@@ -67,7 +67,8 @@ fn a_volume_grows_under_load_and_nothing_is_copied() {
 #[test]
 fn a_replica_that_was_away_grows_when_it_is_back() {
     with_cluster("resize_away", ClusterOptions::sized(SIZE), |cluster| {
-        let (primary, away) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let away = cluster.secondary()?;
         cluster.kill(&away)?;
         cluster.wait_removed(&primary, &["vol0"], &away, FAILOVER_LIMIT)?;
         let done = resize_at_last(cluster, GROWN)?;
@@ -104,7 +105,8 @@ fn a_command_that_a_crash_cuts_short_is_repeated() {
     with_cluster("resize_crash", ClusterOptions::sized(SIZE), |cluster| {
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
-        let (mut size, mut cut_short) = (SIZE, 0);
+        let mut size = SIZE;
+        let mut cut_short = 0;
         // Where a crash hits is up to the machine, too. So it goes on until two have hit.
         for round in 0..60 {
             if round >= 6 && cut_short >= 2 {

@@ -118,7 +118,8 @@ fn move_stalls_clients_briefly_and_loses_nothing() {
         for round in 0..6 {
             let load = verifier.start();
             load.wait_progress(500, FAILOVER_LIMIT)?;
-            let (from, to) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+            let from = cluster.wait_primary(FAILOVER_LIMIT)?;
+            let to = cluster.secondary()?;
             let started = Instant::now();
             // Asked at either end, by either word: a promote while a primary lives is a move [R18].
             if round % 3 == 2 {
@@ -147,7 +148,8 @@ fn move_stalls_clients_briefly_and_loses_nothing() {
 #[test]
 fn a_handover_that_another_change_overtakes_still_takes_effect() {
     with_cluster("overtaken", ClusterOptions::sized(SIZE), |cluster| {
-        let (cluster, volume) = (&*cluster, cluster.volume());
+        let volume = cluster.volume();
+        let cluster = &*cluster;
         let abandoned = || -> Result<usize> {
             let events = [cluster.events("n1")?, cluster.events("n2")?].concat();
             Ok(events.iter().filter(|event| event.to_string().contains("was given up")).count())
@@ -189,7 +191,8 @@ fn a_clean_stop_costs_clients_no_more_than_a_move() {
         for round in 0..6 {
             let load = verifier.start();
             load.wait_progress(500, FAILOVER_LIMIT)?;
-            let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+            let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+            let secondary = cluster.secondary()?;
             let (role, stopped, stays) = if round % 2 == 0 {
                 ("primary", &primary, &secondary)
             } else {
@@ -222,7 +225,8 @@ fn a_primary_that_is_made_anew_costs_clients_no_more_than_a_move() {
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
         load.wait_progress(500, FAILOVER_LIMIT)?;
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         cluster.cli(&primary, &["volume", "recreate", &volume, "--discard-data"])?.ok()?;
         load.wait_progress(500, FAILOVER_LIMIT)?;
         let report = load.stop()?;
@@ -278,7 +282,8 @@ fn of_two_creations_of_one_name_one_succeeds_whole() {
                 let asked: Vec<_> = [("n1", "n1,n2"), ("n2", "n2,n1")]
                     .map(|(at, replicas)| {
                         let args = ["volume", "create", &name, "--size", "16MiB", "--replicas", replicas];
-                        let (cluster, args) = (&*cluster, args.map(str::to_owned));
+                        let cluster = &*cluster;
+                        let args = args.map(str::to_owned);
                         scope.spawn(move || {
                             let args: Vec<&str> = args.iter().map(String::as_str).collect();
                             cluster.cli(at, &args).map(|done| done.code())
@@ -308,7 +313,8 @@ fn a_renamed_volume_is_found_again_and_its_name_is_free() {
     with_cluster("rename", ClusterOptions::sized(SIZE).long_lease(), |cluster| {
         let size = ["--size", "16MiB", "--replicas", "n1,n2", "--sharing", "shared"];
         cluster.cli("n1", &[&["volume", "create", "db"], &size[..]].concat())?.ok()?;
-        let (old, new) = (cluster.targets_of("db")?, cluster.targets_of("shop")?);
+        let old = cluster.targets_of("db")?;
+        let new = cluster.targets_of("shop")?;
         let in_sync = |cluster: &Cluster, name: &str| {
             wait_for(&format!("both replicas of {name}"), SYNC_LIMIT, || {
                 let status = cluster.status_of("n1")?;
@@ -351,7 +357,8 @@ fn a_renamed_volume_is_found_again_and_its_name_is_free() {
 fn settings_change_under_load_on_every_node() {
     with_cluster("settings", ClusterOptions::sized(SIZE), |cluster| {
         let volume = cluster.volume().to_owned();
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
         link.write(0, &[0x33; 4096])?;
         let set = |options: &[&str]| {

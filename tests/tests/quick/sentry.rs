@@ -41,7 +41,8 @@ fn r33_a_killed_primary_is_replaced_without_waiting_for_its_lease() {
         for round in 0..2 {
             let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
             let mut sentry = sentry_of(cluster, &primary, None)?;
-            let (other, config) = (cluster.secondary()?, cluster.node(&primary)?.config);
+            let other = cluster.secondary()?;
+            let config = cluster.node(&primary)?.config;
             let text = std::fs::read(&config)?;
             if round == 1 {
                 // A new sentry does not depend on the file that the node started with.
@@ -71,7 +72,8 @@ fn r33_a_killed_primary_is_replaced_without_waiting_for_its_lease() {
 fn r33_nothing_but_the_end_of_the_process_ends_a_lease_early() {
     with_cluster("sentry_silent", options(), |cluster| {
         let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
-        let (secondary, news) = (cluster.secondary()?, news_of(&primary));
+        let secondary = cluster.secondary()?;
+        let news = news_of(&primary);
         let first = sentry_of(cluster, &primary, None)?;
         cluster.kill_sentry(&primary)?;
         let second = sentry_of(cluster, &primary, Some(first))?;
@@ -95,8 +97,10 @@ fn r33_the_sentry_outlives_a_node_that_a_container_has_started_first() {
         return skipped("sentry_container", "needs root");
     }
     with_cluster("sentry_container", options(), |cluster| {
-        let (other, name) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
-        let (config, log) = (cluster.node(&name)?.config, cluster.dir().join("container.log"));
+        let other = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let name = cluster.secondary()?;
+        let config = cluster.node(&name)?.config;
+        let log = cluster.dir().join("container.log");
         cluster.stop_node(&name)?;
         for (signal, code) in [(Signal::TERM, 0), (Signal::KILL, 137)] {
             let mut command = Command::new("unshare");

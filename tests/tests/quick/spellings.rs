@@ -15,7 +15,8 @@ use serde_json::Value;
 fn commands_take_the_spellings_that_an_administrator_tries_first() {
     with_fleet("spellings", |fleet| {
         fleet.found_three()?;
-        let (ask, json) = (|line: &str| fleet.typed("db1", line), |line: &str| fleet.json("db1", line));
+        let ask = |line: &str| fleet.typed("db1", line);
+        let json = |line: &str| fleet.json("db1", line);
         for (verb, primary) in
             [("move --to db2", "db2".into()), ("demote", Value::Null), ("promote", "db1".into())]
         {
@@ -70,7 +71,8 @@ fn neither_help_nor_completion_offers_a_hidden_spelling() -> Result<()> {
 fn the_hidden_verbs_of_a_service_do_what_their_present_spellings_do() {
     with_fleet("hidden_spellings", |fleet| {
         fleet.found_three()?;
-        let (ask, json) = (|line: &str| fleet.typed("db1", line), |line: &str| fleet.json("db1", line));
+        let ask = |line: &str| fleet.typed("db1", line);
+        let json = |line: &str| fleet.json("db1", line);
         let file = fleet.home("web.toml");
         std::fs::write(&file, "start = 'exec:false'")?;
         let life = |replace: &str, begin: &str, end: &str| -> Result<Vec<Value>> {

@@ -115,7 +115,8 @@ fn check_answers(cluster: &Cluster, answers: &Value, kept: &[Kept]) -> Result<()
     for &(line, places) in kept {
         let now = cluster.must(line)?;
         for place in places {
-            let (before, mut found) = (answers[line].pointer(place), now.pointer(place).cloned());
+            let before = answers[line].pointer(place);
+            let mut found = now.pointer(place).cloned();
             // A later release may add fields.
             if let (Some(Value::Object(before)), Some(Value::Object(found))) = (before, &mut found) {
                 found.retain(|field, _| before.contains_key(field));
@@ -134,7 +135,8 @@ fn check_answers(cluster: &Cluster, answers: &Value, kept: &[Kept]) -> Result<()
 fn check_checksums(cluster: &Cluster) -> Result<()> {
     let volume = cluster.must("volume show pooled")?;
     ensure!(volume["labels"]["app"] == "shop" && volume["backup"]["last"].is_object(), "{volume}");
-    let (covered, total) = (numbers_named(&volume, "covered_bytes"), numbers_named(&volume, "total_bytes"));
+    let covered = numbers_named(&volume, "covered_bytes");
+    let total = numbers_named(&volume, "total_bytes");
     ensure!(covered.len() == 2 && covered.iter().all(|bytes| total.contains(bytes)), "{volume}");
     ensure!(
         cluster.must("volume verify pooled")?["run"]["repaired_bytes"] == 0,
@@ -213,7 +215,8 @@ fn what_was_stored_opens_whole(release: Release) {
 #[test]
 fn the_directory_of_a_chart_opens_whole_at_its_level_and_at_the_newest() {
     with_fleet("stored_chart", |fleet| {
-        let (release, home) = (Release::FOURTH, fleet.home("n1"));
+        let release = Release::FOURTH;
+        let home = fleet.home("n1");
         stored::unpack_chart(&home, &fleet.address("n1"), release)?;
         let config = home.join("node.toml");
         let text = fs::read_to_string(&config)?;

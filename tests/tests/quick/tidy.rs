@@ -84,7 +84,8 @@ impl Source {
 
     /// The lines outside of test modules, with their numbers.
     fn production(&self) -> impl Iterator<Item = (usize, &str)> {
-        let (mut after_attribute, mut inside) = (false, false);
+        let mut after_attribute = false;
+        let mut inside = false;
         let is_production = move |(_, line): &(usize, &str)| {
             let was_inside = inside;
             // `mod tests;` has its lines in another file.

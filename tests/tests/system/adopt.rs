@@ -69,7 +69,8 @@ fn moved(cluster: &Cluster, name: &str) -> Result<u64> {
     let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
     let resync = cluster.finished_resync(&primary, if primary == "n1" { "n2" } else { "n1" })?;
     let number = |key| numbers_named(&resync, key).pop().context("a number");
-    let (total, moved) = (number("total_bytes")?, number("moved_bytes")?);
+    let total = number("total_bytes")?;
+    let moved = number("moved_bytes")?;
     measured(name, &format!("{total} bytes compared, {moved} moved"));
     ensure!(total == cluster.size(), "not all was compared: {resync}");
     Ok(moved)
@@ -99,7 +100,8 @@ fn keep(disk: &Path, as_name: &Path) -> Result<()> {
 #[test]
 fn a_file_becomes_a_volume_as_it_is() {
     with_nodes("adopted_file", |cluster, dir| {
-        let (image, kept) = (dir.join("an image"), dir.join("kept"));
+        let image = dir.join("an image");
+        let kept = dir.join("kept");
         let file = File::create(&image)?;
         file.set_len(SIZE)?;
         file.write_all_at(&[7; 5 * MIB as usize], 20 * MIB)?;
@@ -165,7 +167,8 @@ fn a_file_that_is_odd_or_in_use_is_refused_and_stays() {
 #[test]
 fn a_file_outlives_the_volume_that_was_made_of_it() {
     with_nodes("outlives", |cluster, dir| {
-        let (image, kept) = (dir.join("image"), dir.join("kept"));
+        let image = dir.join("image");
+        let kept = dir.join("kept");
         files::make_random(&image, SIZE, 1)?;
         fs::copy(&image, &kept)?;
         for _ in 0..2 {
@@ -188,7 +191,8 @@ fn a_disk_becomes_a_volume_and_another_one_is_overwritten_only_if_its_node_is_na
         mkfs(second, b"precious \xc3")?;
         let kept = first.image().with_extension("kept");
         keep(&first.device()?, &kept)?;
-        let (source, other) = (on("n1", &first.device()?), on("n2", &second.device()?));
+        let source = on("n1", &first.device()?);
+        let other = on("n2", &second.device()?);
         let places = ["--disk", &other];
         refused(&adopt(cluster, "n2", &source, &places)?, &["n2: ", "precious", "--overwrite n2"])?;
         refused(&adopt(cluster, "n2", &other, &["--disk", &other])?, &["one replica"])?;
@@ -229,7 +233,8 @@ fn a_volume_on_a_disk_gets_a_replica_in_a_file_only_on_request() {
 #[test]
 fn a_disk_that_a_loop_device_holds_by_a_path_outside_dev_is_in_use() {
     with_disks("held_by_another_path", |cluster, disks| {
-        let (disk, bound) = (disks[0].device()?, disks[0].image().with_extension("bound"));
+        let disk = disks[0].device()?;
+        let bound = disks[0].image().with_extension("bound");
         File::create(&bound)?;
         run_ok("mount", &["--bind".as_ref(), disk.as_os_str(), bound.as_os_str()], STEP_LIMIT)?;
         let holder = format!("/dev/loop{}", LoopDisk::new_number()?);
@@ -304,7 +309,8 @@ fn make_side(disk: &LoopDisk, generation: u64, left_behind: u64) -> Result<()> {
 
 /// The generation that DRBD finds, if it finds any, and whether its bitmap is clear.
 fn side(disk: &LoopDisk) -> Result<Option<(u64, bool)>> {
-    let (mut superblock, mut bitmap) = ([0; 4096], [0; 4096]);
+    let mut superblock = [0; 4096];
+    let mut bitmap = [0; 4096];
     let device = File::open(disk.device()?)?;
     device.read_exact_at(&mut superblock, SUPERBLOCK)?;
     device.read_exact_at(&mut bitmap, METADATA)?;

@@ -24,7 +24,9 @@ fn map(address: &str, context: &str) -> Result<Vec<(u64, u64, u64)>> {
     let mut out: Vec<(u64, u64, u64)> = Vec::new();
     for entry in entries {
         let number = |key: &str| entry[key].as_u64().with_context(|| format!("{key} in {entry}"));
-        let (start, len, flags) = (number("offset")?, number("length")?, number("type")?);
+        let start = number("offset")?;
+        let len = number("length")?;
+        let flags = number("type")?;
         match out.last_mut() {
             Some(last) if last.2 == flags && last.0 + last.1 == start => last.1 += len,
             _ => out.push((start, len, flags)),

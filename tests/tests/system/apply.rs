@@ -70,8 +70,9 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         fleet.join("n2", "n1", &[])?;
         fleet.join("n3", "n1", &["--witness"])?;
         fleet.wait_whole("n1")?;
-        let (file, keys, socket) =
-            (fleet.home("cluster.toml"), fleet.home("keys"), fleet.home("n2/admin.sock"));
+        let file = fleet.home("cluster.toml");
+        let keys = fleet.home("keys");
+        let socket = fleet.home("n2/admin.sock");
         let dir = fleet.home("pools");
         ["fast1", "fast2", "slow2"].iter().try_for_each(|pool| fs::create_dir_all(dir.join(pool)))?;
         let dir = dir.to_string_lossy();
@@ -131,7 +132,8 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
 #[test]
 fn a_service_restarts_as_foretold_even_if_the_command_is_cut_short() {
     with_hosts("apply_services", ClusterOptions::sized(4 << 20).long_lease(), |hosts| {
-        let (dir, cluster) = (hosts.cluster.dir(), &*hosts.cluster);
+        let dir = hosts.cluster.dir();
+        let cluster = &*hosts.cluster;
         let file = dir.join("cluster.toml").display().to_string();
         // The stop of db lasts until the test lets it end.
         let write = |version: u8| {

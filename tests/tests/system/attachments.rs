@@ -285,7 +285,8 @@ fn a_device_goes_on_after_a_time_of_sharing(hosts: &Hosts<'_>) -> Result<()> {
         ensure!(device.read(&mut [0])? == 0, "{sharing}: the server speaks unasked");
         let (again, now) = connect(4, Some(tenure)).with_context(|| format!("{sharing}: shut out"))?;
         ensure!(now == tenure + 1, "{sharing}: tenure {now} after {tenure}");
-        (device, tenure) = (again, now);
+        device = again;
+        tenure = now;
     }
     ensure!(hosts.attached()?.as_deref() == Some(HERE), "attached: {:?}", hosts.attached()?);
     // Another host that was there while it was shared is not taken for this one.
@@ -586,7 +587,8 @@ fn ends_by_its_end_and_by_an_operator(hosts: &Hosts<'_>) -> Result<()> {
 
 fn shared(hosts: &Hosts<'_>) -> Result<()> {
     hosts.cli(&["volume", "set", "vol0", "--sharing", "shared"])?;
-    let (mut one, mut other) = (hosts.link_here()?, hosts.link_there()??);
+    let mut one = hosts.link_here()?;
+    let mut other = hosts.link_there()??;
     one.write(16384, &[5; 4096])?;
     other.write(20480, &[6; 4096])?;
     ensure!(hosts.attached()?.is_none(), "a shared volume is attached to {:?}", hosts.attached()?);

@@ -334,7 +334,8 @@ fn disks_that_fill_together_behave_like_one_full_disk() {
         write_blocks(cluster, 0, 256, 1)?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         disks.iter().try_for_each(SmallDisk::fill)?;
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         behaves_like_a_full_disk(cluster, 2)?;
         wait_for("a finding", FAILOVER_LIMIT, || {
             let health = cluster.cli(&primary, &["health"])?.text();

@@ -95,7 +95,8 @@ impl Machines<'_> {
     fn copy_to_other_disks(&mut self, links: &Path) -> Result<()> {
         for name in NODES {
             let disk = self.disk(name, "vol0")?;
-            let (old, dir) = (disk.device()?, disk.image().parent().context("a directory")?);
+            let old = disk.device()?;
+            let dir = disk.image().parent().context("a directory")?;
             let mut copy = LoopDisk::new(dir, &format!("{name}.copy"), SIZE)?;
             let number = copy.unplug()?;
             disk.unplug()?;

@@ -78,7 +78,8 @@ fn the_workspace_adds_no_feature_to_the_program() -> Result<()> {
             format!("tree --locked --edges normal,build --prefix none --format {{p}}:{{f}} {selection}");
         Ok(cargo(&words)?.ok()?.stdout.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
     };
-    let (alone, together) = (built("-p blkrepl")?, built("--workspace")?);
+    let alone = built("-p blkrepl")?;
+    let together = built("--workspace")?;
     let changed: Vec<_> = alone.difference(&together).collect();
     ensure!(!alone.is_empty() && changed.is_empty(), "the workspace changes the features of {changed:?}");
     Ok(())

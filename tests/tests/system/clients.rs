@@ -119,11 +119,13 @@ fn the_table_of_features_is_what_nbdinfo_says() {
 #[test]
 fn nbdcopy_brings_a_file_in_and_out() {
     against_primary("nbdcopy", &["nbdcopy"], |cluster, addresses| {
-        let (source, back) = (cluster.dir().join("source"), cluster.dir().join("back"));
+        let source = cluster.dir().join("source");
+        let back = cluster.dir().join("back");
         for (seed, address) in addresses.iter().enumerate() {
             let len = 48 * MIB + 4096 * 3;
             files::make_random(&source, len, seed as u64)?;
-            let (source_arg, back_arg) = (source.display().to_string(), back.display().to_string());
+            let source_arg = source.display().to_string();
+            let back_arg = back.display().to_string();
             let started = Instant::now();
             run_ok("nbdcopy", &["--flush", &source_arg, address], LIMIT)?;
             let rate = len as f64 / 1e6 / started.elapsed().as_secs_f64();
@@ -153,7 +155,8 @@ fn allocated(address: &str) -> Result<Vec<u64>> {
     let mut places = Vec::new();
     for entry in map.as_array().context("a list of extents")? {
         let number = |key: &str| entry[key].as_u64().with_context(|| format!("{key} in {entry}"));
-        let (start, len) = (number("offset")?, number("length")?);
+        let start = number("offset")?;
+        let len = number("length")?;
         ensure!(start % MIB == 0 && len % MIB == 0, "an extent that nobody made: {entry}");
         if number("type")? & 1 == 0 {
             places.extend(start / MIB..(start + len) / MIB);
@@ -166,8 +169,10 @@ fn allocated(address: &str) -> Result<Vec<u64>> {
 fn nbdcopy_keeps_holes_over_four_connections_both_ways() {
     let name = "nbdcopy_sparse";
     against_primary(name, &["nbdcopy", "nbdinfo"], |cluster, addresses| {
-        let (source, back) = (cluster.dir().join("source"), cluster.dir().join("back"));
-        let (source_arg, back_arg) = (source.display().to_string(), back.display().to_string());
+        let source = cluster.dir().join("source");
+        let back = cluster.dir().join("back");
+        let source_arg = source.display().to_string();
+        let back_arg = back.display().to_string();
         for (seed, address) in (0..).zip(addresses) {
             // Data where the holes of the source go, so that it has to be given up.
             let mut link = Link::connect(address, LIMIT)?;
@@ -184,7 +189,8 @@ fn nbdcopy_keeps_holes_over_four_connections_both_ways() {
             let done = run_ok("nbdcopy", &[&many[..], &[address, &back_arg]].concat(), LIMIT)?;
             ensure!(done.text().contains("connections=4 "), "not four connections");
             files::compare(&source, &back, SIZE)?;
-            let (data, taken) = (places.len() as u64 * MIB, std::fs::metadata(&back)?.blocks() * 512);
+            let data = places.len() as u64 * MIB;
+            let taken = std::fs::metadata(&back)?.blocks() * 512;
             ensure!(taken <= data + MIB, "{data} bytes of data take {taken} in the copy");
             std::fs::remove_file(&back)?;
         }
@@ -354,7 +360,8 @@ fn storage_daemon(cluster: &Cluster, address: &str, socket: &Path) -> Result<Pro
 fn qemu_storage_daemon_waits_for_a_primary_that_comes_back() {
     let tools = ["qemu-storage-daemon", "qemu-io"];
     against_primary("qemu-storage-daemon", &tools, |cluster, addresses| {
-        let (primary, other) = (cluster.wait_primary(SYNC_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(SYNC_LIMIT)?;
+        let other = cluster.secondary()?;
         let volume = cluster.volume().to_owned();
         let socket = cluster.dir().join("qsd.sock");
         let passed_on = format!("nbd+unix:///out?socket={}", socket.display());
@@ -381,13 +388,15 @@ fn qemu_storage_daemon_waits_for_a_primary_that_comes_back() {
 fn qemu_storage_daemon_passes_the_volume_on() {
     let tools = ["qemu-storage-daemon", "qemu-io", "qemu-img", "nbdcopy"];
     against_primary("qemu-storage-daemon", &tools, |cluster, addresses| {
-        let (source, back) = (cluster.dir().join("source"), cluster.dir().join("back"));
+        let source = cluster.dir().join("source");
+        let back = cluster.dir().join("back");
         let socket = cluster.dir().join("qsd.sock");
         let passed_on = format!("nbd+unix:///out?socket={}", socket.display());
         for (seed, address) in (0..).zip(addresses) {
             let mut daemon = storage_daemon(cluster, address, &socket)?;
             make_sparse(&source, seed)?;
-            let (source_arg, back_arg) = (source.display().to_string(), back.display().to_string());
+            let source_arg = source.display().to_string();
+            let back_arg = back.display().to_string();
             run_ok("nbdcopy", &["--flush", &source_arg, &passed_on], LIMIT)?;
             run_ok("qemu-img", &["compare", "-f", "raw", "-F", "raw", &source_arg, address], LIMIT)?;
             qemu_io(

@@ -147,7 +147,8 @@ fn cut_short_and_repeated_a_creation_or_a_clone_gives_what_was_asked_for() {
 #[test]
 fn cut_short_and_repeated_a_restore_or_a_stream_gives_what_was_asked_for() {
     with_steps("creating_cut_fills", |fleet| {
-        let (backups, stream) = (fleet.home("backups"), fleet.home("stream"));
+        let backups = fleet.home("backups");
+        let stream = fleet.home("stream");
         must(fleet, &format!("backup db --to {}", backups.display()))?;
         must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
         cut_fill_short(fleet, &format!("restore --from {} --as NEW", backups.display()), "restored")?;
@@ -247,7 +248,8 @@ fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
         refused(&ask(fleet, "n1", "volume create new --from db@tue --if-missing")?, &["exists"])?;
 
         // The command waits for the rest of its stream.
-        let (stream, pipe) = (fleet.home("stream"), fleet.home("pipe"));
+        let stream = fleet.home("stream");
+        let pipe = fleet.home("pipe");
         must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
         ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());
         let mut open = fs::OpenOptions::new().read(true).write(true).open(&pipe)?;
@@ -323,7 +325,9 @@ fn fifty_creations_at_once_all_succeed_and_spread_evenly() {
 #[test]
 fn a_script_that_sets_two_sites_up_runs_twice() {
     with_fleet("creating_twice", |fleet| {
-        let (token, web, pool) = (fleet.home("token"), fleet.home("web"), fleet.home("pool"));
+        let token = fleet.home("token");
+        let web = fleet.home("web");
+        let pool = fleet.home("pool");
         fs::create_dir(&pool)?;
         let pool = format!("pool add fast --on n1,n2 --dir {}", pool.display());
         let client = format!("client add web --volume db --dir {}", web.display());

@@ -170,9 +170,10 @@ fn faults_of_disks() -> Result<()> {
         skipped("doctor_disks", &reason);
         return Ok(());
     }
-    let (dir, size) = (scratch_dir()?, 16 << 20);
-    let (replica, store) =
-        (Device::new(dir.path(), "replica", size, 1)?, Device::new(dir.path(), "store", size, 2)?);
+    let dir = scratch_dir()?;
+    let size = 16 << 20;
+    let replica = Device::new(dir.path(), "replica", size, 1)?;
+    let store = Device::new(dir.path(), "store", size, 2)?;
     for device in [&replica, &store] {
         run_ok("mkfs.ext4", &["-qL".as_ref(), "client".as_ref(), device.path().as_os_str()], COMMAND_LIMIT)?;
     }

@@ -84,7 +84,8 @@ fn a_job_goes_on_from_its_record_unless_the_lineage_has_changed() {
     with_fleet("drivers_resume", |fleet| {
         set_up(fleet, &["n1"])?;
         add(fleet, "alice", "operator")?;
-        let (mut alice, source) = (Remote::connect(fleet, "n1", "alice")?, must(fleet, "volume show db")?);
+        let mut alice = Remote::connect(fleet, "n1", "alice")?;
+        let source = must(fleet, "volume show db")?;
         for name in ["same", "forced"] {
             must(fleet, &format!("volume create {name} --size 2MiB"))?;
             let volume = must(fleet, &format!("volume show {name}"))?;

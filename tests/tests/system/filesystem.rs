@@ -159,7 +159,8 @@ fn postgresql_survives_the_primary_under_pgbench() {
     }
     with_cluster(name, ClusterOptions::sized(SIZE), |cluster| {
         let scratch = open_dir(cluster, "fs")?;
-        let (at, logs) = (scratch.join("mnt"), scratch.join("logs"));
+        let at = scratch.join("mnt");
+        let logs = scratch.join("logs");
         std::fs::create_dir_all(&logs)?;
         let mut disk = Mount::attach(&scratch, &primary_address(cluster)?)?;
         disk.format()?;

@@ -42,8 +42,8 @@ fn r37_only_the_hosts_with_a_grant_use_a_volume() {
     with_fleet("grants", |fleet| {
         set_up(fleet)?;
         let grant = |flags: &str| fleet.json("n3", &format!("volume grant db {flags}"));
-        let (own, connect) =
-            (fleet.targets_of("db", &["n1"]), |host| Link::connect(&uri(fleet, "n1", host), LIMIT));
+        let own = fleet.targets_of("db", &["n1"]);
+        let connect = |host| Link::connect(&uri(fleet, "n1", host), LIMIT);
         let mut local = connect_any(&own, LIMIT)?;
         local.write(0, &[1; 4096])?;
         is_refused(&uri(fleet, "n1", "a"), "may use no volume")?;
@@ -73,7 +73,8 @@ fn r37_only_the_hosts_with_a_grant_use_a_volume() {
         ensure!(
             fleet.json("n1", "volume show db")?["grants"] == json!({"writers": [], "readers": ["a", "c"]})
         );
-        let (mut a, mut c) = (connect("a")?, connect("c")?);
+        let mut a = connect("a")?;
+        let mut c = connect("c")?;
         ensure!(a.read(0, 8192)? == [3; 8192] && a.write(0, &[9; 4096]).is_err());
         fleet.json("n1", "client remove a").and_then(|_| grant("--release c"))?;
         c.wait_closed(LIMIT)?;
@@ -124,7 +125,8 @@ fn r37_a_primary_whose_node_lags_does_not_admit_the_former_holder() -> Result<()
                 Proxy::start("peer", Traffic::Peer, ([127, 0, 0, 1], 0).into(), plan.peer_listen(), 1)?;
             plan.peer_at = Some(proxies.push_mut(peer).at());
             for (id, from) in all.iter().filter(|(id, _)| *id != plan.id) {
-                let (ends, at) = (format!("{from} {}", plan.name), ([127, 0, 0, 1], 0).into());
+                let ends = format!("{from} {}", plan.name);
+                let at = ([127, 0, 0, 1], 0).into();
                 let proxy = Proxy::start(&ends, Traffic::Control, at, plan.control_listen(), 1)?;
                 plan.control_at.insert(*id, proxies.push_mut(proxy).at());
             }

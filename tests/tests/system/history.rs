@@ -110,7 +110,8 @@ fn a_command_without_a_quorum_is_told_later(cluster: &mut Cluster) -> Result<()>
 }
 
 fn page(address: &str) -> Result<String> {
-    let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
+    let mut stream = TcpStream::connect(address)?;
+    let mut answer = String::new();
     stream.set_read_timeout(Some(LIMIT))?;
     stream.write_all(b"GET /page/now HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut answer)?;
@@ -123,7 +124,8 @@ fn the_history_is_the_same_on_every_node_and_outlives_them() {
     let prepare = || Cluster::prepare(options.long_lease().in_memory());
     scenario("history", prepare, |cluster| {
         let begun_ms = UNIX_EPOCH.elapsed()?.as_millis();
-        let (config, http) = (cluster.node("n3")?.config, format!("127.0.0.1:{}", free_ports::<1>()?[0]));
+        let config = cluster.node("n3")?.config;
+        let http = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
         fs::write(
             &config,
             fs::read_to_string(&config)?.replace("[listen]", &format!("[listen]\nhttp = '{http}'")),

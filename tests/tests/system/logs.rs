@@ -42,7 +42,8 @@ fn an_outage_takes_few_lines_however_long_it_lasts() {
             cluster.wait_in_sync(SYNC_LIMIT)?;
         }
         falls_silent(cluster, &NODES)?;
-        let (lost, heir) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let lost = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let heir = cluster.secondary()?;
         let before = cluster.log(&heir).len();
         cluster.kill(&lost)?;
         cluster.wait_removed(&heir, &["vol0"], &lost, FAILOVER_LIMIT)?;

@@ -69,7 +69,8 @@ fn processes(cluster: &Cluster) -> Result<Vec<(String, u32, u64)>> {
         .into_iter()
         .map(|node| {
             ensure!(cluster.runs(&node.name)?, "{} does not run", node.name);
-            let (pid, memory) = (cluster.process(&node.name)?, cluster.memory(&node.name)?);
+            let pid = cluster.process(&node.name)?;
+            let memory = cluster.memory(&node.name)?;
             Ok((node.name, pid, memory.peak))
         })
         .collect()
@@ -202,7 +203,8 @@ fn random_requests_are_answered_correctly_while_the_secondary_goes_and_comes() {
         let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
         let away = cluster.secondary()?;
         let addresses = [Address::parse(primary.unix()?)?, Address::parse(primary.tcp()?)?];
-        let (stop, losses) = (AtomicBool::new(false), depth::rounds(LOSSES));
+        let stop = AtomicBool::new(false);
+        let losses = depth::rounds(LOSSES);
         let outcome = std::thread::scope(|scope| {
             let load = scope.spawn(|| requests(&addresses, seed, depth::rounds(REQUESTS), &stop));
             let lost = (0..losses).try_for_each(|_| lose_for_a_while(cluster, &away));

@@ -368,7 +368,8 @@ fn a_missing_device_is_no_file_in_memory() {
 fn a_restored_copy_is_compared_and_gets_what_differs() {
     with_cluster("restored_copy", ClusterOptions::sized(SIZE).brief_intents(), |cluster| {
         write(cluster, 0, 48, 0x11)?;
-        let (primary, node) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let node = cluster.secondary()?;
         refused(
             &cluster.cli(&primary, &["volume", "recreate", "vol0", "--compare"])?,
             &["is primary of vol0"],
@@ -564,11 +565,14 @@ fn a_replica_without_space_goes_on_by_itself_when_there_is_some() {
 #[test]
 fn a_replica_that_is_recreated_while_it_joins_does_not_fail() {
     with_cluster("recreated_often", ClusterOptions::sized(MIB).long_lease(), |cluster| {
-        let (primary, node) = (cluster.wait_primary(SYNC_LIMIT)?, cluster.secondary()?);
-        let (mut pause, mut joins) = (Duration::from_millis(100), 0);
+        let primary = cluster.wait_primary(SYNC_LIMIT)?;
+        let node = cluster.secondary()?;
+        let mut pause = Duration::from_millis(100);
+        let mut joins = 0;
         for round in 0..80 {
             cluster.cli(&node, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
-            let (begun, step) = (Instant::now(), Duration::from_millis((40 / (round + 1)).max(2)));
+            let begun = Instant::now();
+            let step = Duration::from_millis((40 / (round + 1)).max(2));
             let events = cluster.volume_events(&primary)?;
             let now = events.iter().filter(|event| event["kind"] == "resync_finished").count();
             pause = if now > joins { pause.saturating_sub(step) } else { pause + step };
@@ -586,7 +590,8 @@ fn a_replica_that_is_recreated_while_it_joins_does_not_fail() {
 #[test]
 fn a_restarted_member_is_not_recreated_until_another_has_taken_over() {
     with_cluster("recreate_restarted", ClusterOptions::sized(4 * MIB), |cluster| {
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         // Without the third node, neither member is taken out.
         ["n3", &primary, &secondary].iter().try_for_each(|node| cluster.kill(node))?;
         ["n3", &primary].iter().try_for_each(|node| cluster.restart(node))?;

@@ -158,7 +158,8 @@ fn a_test_message_arrives_or_says_why_not_and_secrets_stay_hidden() {
         return skipped(name, &reason);
     }
     with_cluster(name, ClusterOptions::sized(4 << 20), |cluster| {
-        let (mail, hook) = (Server::start(Server::smtp)?, Server::start(Server::http)?);
+        let mail = Server::start(Server::smtp)?;
+        let hook = Server::start(Server::http)?;
         let keys = format!(
             "mail = ['gone@localhost', 'ops@localhost']\nsmtp = 'smtp://{}'\nwebhook = 'http://{}/s3cret[1-2]'\n\
              webhook_token = 's3c\"r\\net'\n",
@@ -215,8 +216,10 @@ fn the_leader_dies_with_the_primary_and_each_event_arrives_once() {
         name,
         ClusterOptions { witness: false, ..ClusterOptions::with_data_nodes(4 << 20, 3) },
         |cluster| {
-            let (mail, hook) = (Server::start(Server::smtp)?, Server::start(Server::http)?);
-            let (smtp, url) = (format!("smtp://{}", mail.address), format!("http://{}", hook.address));
+            let mail = Server::start(Server::smtp)?;
+            let hook = Server::start(Server::http)?;
+            let smtp = format!("smtp://{}", mail.address);
+            let url = format!("http://{}", hook.address);
             set(
                 cluster,
                 &["--mail", "ops@localhost", "--smtp", &smtp, "--webhook", &url, "--interval", "1"],
@@ -270,7 +273,8 @@ fn five_nodes(config: &str, under: &str) -> Result<Cluster> {
         ..ClusterOptions::with_data_nodes(0, 5)
     };
     let mut cluster = Cluster::prepare(options)?;
-    let (dir, program) = (cluster.dir().display().to_string(), cluster.dir().join("blkrepl"));
+    let dir = cluster.dir().display().to_string();
+    let program = cluster.dir().join("blkrepl");
     script(
         &cluster.dir().join("sendmail"),
         &format!("[ \"$*\" = '-i -f ops -- ops' ] && cat >>'{dir}/mailbox'"),
@@ -334,7 +338,8 @@ fn ten_failures_in_a_row_are_restarted_then_moved_then_given_up() {
         wait_sent(cluster, "n1")?;
 
         let read = |file| fs::read_to_string(cluster.dir().join(file));
-        let (starts, all) = (read("starts")?, mailed(&read("mailbox")?));
+        let starts = read("starts")?;
+        let all = mailed(&read("mailbox")?);
         // On a busy machine, the ten starts take so long that they become a finding.
         let events: Vec<_> =
             all.iter().filter(|event| !event.contains("`blkrepl service show job`")).collect();

@@ -41,8 +41,8 @@ fn suffer_all(cluster: &mut Cluster, proxies: &[Proxy]) -> Result<()> {
         connect_limit: Duration::from_millis(700),
         ..VerifierOptions::default()
     };
-    let (mut verifier, mut random) =
-        (Verifier::new(cluster.tcp_targets()?, options), Random::new(depth::seed()));
+    let mut verifier = Verifier::new(cluster.tcp_targets()?, options);
+    let mut random = Random::new(depth::seed());
     let load = verifier.start();
     for mishap in Mishap::ALL {
         load.wait_progress(100, FAILOVER_LIMIT)?;

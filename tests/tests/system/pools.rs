@@ -152,7 +152,8 @@ fn a_node_away(fleet: &mut Fleet, pool: &Path) -> Result<()> {
     must(fleet, "volume create db --size 4MiB --replicas n1,n3")?;
     must(fleet, "volume resize db --size 6MiB")?;
     write(fleet, "db", 2)?;
-    let (mark, aside) = (pool.join("n3/.blkrepl-pool"), fleet.home("mark"));
+    let mark = pool.join("n3/.blkrepl-pool");
+    let aside = fleet.home("mark");
     fs::rename(&mark, &aside)?;
     fleet.serve("n3")?;
     wait_for("the missing pool to be named", FAILOVER_LIMIT, || {

@@ -133,7 +133,8 @@ fn every_command_of_the_readme_is_known_here() -> Result<()> {
 
 /// Runs a command in the top directory. The demo must say that it has passed.
 fn run_alone(command: &str) -> Result<()> {
-    let (started, mut shell) = (Instant::now(), in_workspace("sh")?);
+    let started = Instant::now();
+    let mut shell = in_workspace("sh")?;
     shell.args(["-c", command]).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
     let done = run(&mut shell, BUILD_LIMIT)?.ok()?;
     measured("readme", &format!("`{command}` took {}", human(started.elapsed())));

@@ -56,9 +56,11 @@ fn each_role_may_send_what_the_manual_says_and_gets_replies_that_fit_the_schema(
         set_up(fleet, &["n1"])?;
         fleet.json("n1", "snapshot create db@db")?;
         let read = |page| fs::read_to_string(workspace().join("docs/reference").join(page));
-        let (manual, schema) =
-            (read("roles.md")?, serde_json::from_str::<Value>(&read("admin.schema.json")?)?);
-        let (mut lines, mut shapes, mut denied) = (Vec::new(), Vec::new(), 0);
+        let manual = read("roles.md")?;
+        let schema = serde_json::from_str::<Value>(&read("admin.schema.json")?)?;
+        let mut lines = Vec::new();
+        let mut shapes = Vec::new();
+        let mut denied = 0;
         for (column, role) in ROLES.into_iter().enumerate() {
             for part in schema["oneOf"].as_array().context("no requests")? {
                 let request = sample(&schema, part, if role == "operator" { "x" } else { "db" });
@@ -68,7 +70,8 @@ fn each_role_may_send_what_the_manual_says_and_gets_replies_that_fit_the_schema(
                     .and_then(|row| row.split('|').nth(column + 2))
                     .with_context(|| format!("no row has {op}"))?;
                 let reply = Remote::connect(fleet, "n1", role)?.ask(request.clone())?;
-                let (kind, what) = (&reply["error"]["kind"], format!("{role}: {request}: {reply}"));
+                let kind = &reply["error"]["kind"];
+                let what = format!("{role}: {request}: {reply}");
                 ensure!(reply.is_object() && !what.contains("does not understand"), "{what}");
                 ensure!((kind != "denied") == (may == " yes "), "{what}");
                 if matches!(role, "host" | "provisioner") {
@@ -89,7 +92,8 @@ fn each_role_may_send_what_the_manual_says_and_gets_replies_that_fit_the_schema(
         let events = events.as_array().context("no events")?;
         ensure!(events.iter().filter(|event| event["kind"] == "denied").count() == denied);
         ensure!(events.iter().any(|event| event["kind"] == "command" && event["data"]["role"] == "operator"));
-        let (all, instance) = (fleet.home("schema.json"), fleet.home("lines.json"));
+        let all = fleet.home("schema.json");
+        let instance = fleet.home("lines.json");
         fs::write(
             &all,
             json!({"$schema": schema["$schema"], "$defs": schema["$defs"], "prefixItems": shapes})
@@ -156,7 +160,8 @@ fn no_field_of_a_request_gets_a_client_beyond_its_role() {
         ensure!(fleet.json("n1", "volume show own")?["owner"].is_null());
 
         // The old certificate of the same key names no end.
-        let (key, dir) = (public_key(fleet, "operator/client-key.pem")?, fleet.home("short"));
+        let key = public_key(fleet, "operator/client-key.pem")?;
+        let dir = fleet.home("short");
         fleet.json(
             "n1",
             &format!("client add operator --replace --public-key {key} --valid 1s --dir {}", dir.display()),
@@ -186,7 +191,8 @@ fn machines_are_admitted_by_their_keys_and_commands_and_heartbeats_outlive_a_nod
         refused(&fleet.set_up("n3", &["join", token])?, &["--key"])?;
         fleet.set_up("n3", &["join", token, "--key", &fleet.home("n3.key").to_string_lossy()])?.ok()?;
         fleet.serve("n3").and_then(|()| fleet.wait_part("n3"))?;
-        let (key, dir) = (public_key(fleet, "web/client-key.pem")?, fleet.home("web"));
+        let key = public_key(fleet, "web/client-key.pem")?;
+        let dir = fleet.home("web");
         for _twice in 0..2 {
             fleet.json(
                 "n1",

@@ -126,7 +126,8 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
                 .map(|grown| grown.join().expect("no panic").map(|done| done.code()).ok())
         });
         ensure!(grown.contains(&Some(0)) && grown.contains(&Some(1)), "{grown:?}");
-        let (file, exported) = (fleet.home("cluster.toml"), must(fleet, "export")?);
+        let file = fleet.home("cluster.toml");
+        let exported = must(fleet, "export")?;
         fs::write(&file, format!("{exported}\n[volume.over]\nsize = \"48MiB\"\nreplicas = [\"n2\"]\n"))?;
         refused(&ask(fleet, &format!("apply {} --dry-run", file.display()))?, &["on n2 would add up to"])?;
         fs::write(&file, &exported)?;

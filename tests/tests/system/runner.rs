@@ -102,7 +102,8 @@ fn the_reason_of_each_failure_is_repeated_after_all_logs() -> Result<()> {
 
 #[test]
 fn a_missing_program_is_named_to_a_user_and_fails_ci() -> Result<()> {
-    let (by_user, in_ci) = (outcome("tests/run", "true", OK, "fio")?, outcome(".ci/run", "true", OK, "fio")?);
+    let by_user = outcome("tests/run", "true", OK, "fio")?;
+    let in_ci = outcome(".ci/run", "true", OK, "fio")?;
     for done in [&by_user, &in_ci] {
         let missing = done.stdout.lines().find(|line| line.starts_with("not installed:"));
         ensure!(missing.is_some_and(|line| line.contains(" fio")), "{}", done.text());

@@ -131,7 +131,8 @@ fn a_volume_gets_its_replicas_replaced_a_hundred_times() {
         fleet.join("db2", "db1", &[])?;
         fleet.join("db3", "db1", &[])?;
         let mut link = connect_any(&fleet.targets(&["db1"]), FAILOVER_LIMIT)?;
-        let (mut first, mut last) = (Duration::ZERO, Duration::ZERO);
+        let mut first = Duration::ZERO;
+        let mut last = Duration::ZERO;
         // What would make each replacement dearer than the one before: a bitmap for each replica that there ever was.
         let metadata =
             || anyhow::Ok(fs::metadata(fleet.home("db1").join(format!("{VOLUME}.meta")))?.blocks());

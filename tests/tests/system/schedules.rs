@@ -29,7 +29,8 @@ fn scheduled(cluster: &Cluster, node: &str, volume: &str) -> Result<BTreeMap<Str
 /// Waits until both volumes have the same `count` scheduled snapshots, all later than the one named `after`.
 fn wait_kept(cluster: &Cluster, node: &str, count: usize, after: &str) -> Result<String> {
     wait_for("new snapshots, and no old ones", LIMIT, || {
-        let (first, second) = (scheduled(cluster, node, "vol0")?, scheduled(cluster, node, "wal")?);
+        let first = scheduled(cluster, node, "vol0")?;
+        let second = scheduled(cluster, node, "wal")?;
         let is_new = first.keys().all(|name| name.as_str() > after);
         ensure!(first == second && first.len() == count && is_new, "{first:?} and {second:?}");
         first.into_keys().next_back().context("no snapshot")
@@ -81,7 +82,8 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
         ask(cluster, other, "volume set wal --snapshot-space none --yes")?;
         wait_kept(cluster, other, 2, &last)?;
 
-        let (exported, file) = (ask(cluster, other, "export")?, cluster.dir().join("cluster.toml"));
+        let exported = ask(cluster, other, "export")?;
+        let file = cluster.dir().join("cluster.toml");
         ensure!(exported.contains("[schedule.vol0]\nwith = [\"wal\"]\nkeep = \"2x1s\"\n"), "{exported}");
         ask(cluster, other, "snapshot schedule vol0,wal,ill --off")?;
         let listed = ask(cluster, other, "snapshot schedule")?;

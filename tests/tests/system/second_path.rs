@@ -69,7 +69,8 @@ fn wait_finding(health: impl Fn() -> Result<Finished>, is_wanted: bool) -> Resul
 }
 
 fn metrics(bridge: &Bridge) -> Result<String> {
-    let (mut stream, mut text) = (bridge.host(1).within(|| Ok(TcpStream::connect(HTTP)?))?, String::new());
+    let mut stream = bridge.host(1).within(|| Ok(TcpStream::connect(HTTP)?))?;
+    let mut text = String::new();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut text)?;
     Ok(text)
@@ -241,7 +242,8 @@ fn nodes_are_set_up_with_two_addresses_and_start_without_the_preferred_one() {
     with_fleet(name, |fleet| {
         let bridge = Bridge::with_two_networks(3)?;
         bridge.drop_address(3, Network::First)?;
-        (fleet.bridge, fleet.elsewhere) = (Some(bridge), Some(("wit3", "10.84.0.3")));
+        fleet.bridge = Some(bridge);
+        fleet.elsewhere = Some(("wit3", "10.84.0.3"));
         let init = |second| fleet.set_up("db1", &["init", "--name", "db1", "--second", second]);
         refused(&init("10.84.0.2")?, &["no address of this machine", "--second"])?;
         refused(&init("10.83.0.1")?, &["is the first address"])?;

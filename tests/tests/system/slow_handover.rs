@@ -14,7 +14,8 @@ fn a_handover_that_has_timed_out_is_not_restarted() {
         // The primary keeps its role, and waits for the paused secondary, for as long as the command runs.
         cluster.make_crashes_dear()?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
         link.write(0, &[7; 4096])?;
         cluster.signal(&secondary, Signal::STOP)?;

@@ -114,7 +114,8 @@ fn store(fleet: &Fleet, node: &str) -> PathBuf {
 }
 
 fn reserving(fleet: &mut Fleet) -> Result<()> {
-    let (one, two) = (store(fleet, "n1"), store(fleet, "n2"));
+    let one = store(fleet, "n1");
+    let two = store(fleet, "n2");
     refused(fleet, "volume set db --snapshot-space 1MiB", &["at least 8 MiB"])?;
     refused(
         fleet,
@@ -168,7 +169,8 @@ fn a_further_replica(fleet: &Fleet) -> Result<()> {
 
 /// The store's file is deleted, and node.toml names another place for it.
 fn a_lost_file(fleet: &mut Fleet) -> Result<()> {
-    let (config, named) = (fleet.home("n2/node.toml"), fleet.home("named/space"));
+    let config = fleet.home("n2/node.toml");
+    let named = fleet.home("named/space");
     let before = fs::read_to_string(&config)?;
     for (text, path) in
         [(format!("{before}\n[volume.db]\nstore = {named:?}\n"), named), (before, store(fleet, "n2"))]
@@ -196,8 +198,8 @@ fn a_rotten_header(fleet: &mut Fleet) -> Result<()> {
 
 /// The page of the table that has the snapshot's entries rots on the node that becomes primary.
 fn a_flipped_bit(fleet: &Fleet) -> Result<()> {
-    let (file, at) =
-        (OpenOptions::new().read(true).write(true).open(store(fleet, "n2"))?, HEADER + MIB / 2 + 40);
+    let file = OpenOptions::new().read(true).write(true).open(store(fleet, "n2"))?;
+    let at = HEADER + MIB / 2 + 40;
     let mut byte = [0];
     file.read_exact_at(&mut byte, at)?;
     file.write_all_at(&[byte[0] ^ 1], at)?;

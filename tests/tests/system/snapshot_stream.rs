@@ -160,12 +160,14 @@ impl<'f> Site<'f> {
 
     /// Runs a command on [`FAR`], and kills it at its first request that contains `words`.
     fn kill_at(&self, words: &'static str, line: &str) -> Result<()> {
-        let (relay, admin) =
-            (UnixListener::bind(self.file("relay.sock"))?, self.fleet.home(FAR).join("admin.sock"));
+        let relay = UnixListener::bind(self.file("relay.sock"))?;
+        let admin = self.fleet.home(FAR).join("admin.sock");
         let (tell, told) = mpsc::channel();
         std::thread::spawn(move || -> Result<()> {
             loop {
-                let (mut client, mut request, mut reply) = (relay.accept()?.0, String::new(), String::new());
+                let mut client = relay.accept()?.0;
+                let mut request = String::new();
+                let mut reply = String::new();
                 BufReader::new(&client).read_line(&mut request)?;
                 if request.contains(words) {
                     return Ok(tell.send(client)?);
@@ -242,7 +244,8 @@ fn a_chain_arrives_whole_and_nothing_else_arrives() {
         // A command that is killed right after the creation leaves a volume like this.
         site.ok("n1", "volume create empty --size 16MiB --replicas n1")?;
         let data = |volume: &str| site.fleet.home("n1").join(format!("{volume}.data"));
-        let (trial, blank) = (data("trial"), fs::metadata(data("empty"))?.blocks());
+        let trial = data("trial");
+        let blank = fs::metadata(data("empty"))?.blocks();
         let copies = ["trial", "empty"]
             .map(|volume| site.piped("n2", &format!("volume create {volume} --from db@mon --replicas n1")));
         a_killed_increment_is_repeated(&mut site)?;
@@ -329,7 +332,8 @@ fn a_transfer_outlives_a_failover_and_can_be_interrupted() {
         site.write(0, 16 * MIB)?;
         site.ok("n1", "snapshot create db@mon")?;
         let mut send = site.piped("n1", "snapshot send db@mon")?;
-        let (mut output, mut stream) = (send.0.stdout.take().context("no output")?, vec![0; MIB]);
+        let mut output = send.0.stdout.take().context("no output")?;
+        let mut stream = vec![0; MIB];
         output.read_exact(&mut stream)?;
         site.fleet.end("n1", Signal::KILL)?;
         output.read_to_end(&mut stream)?;

@@ -71,7 +71,8 @@ fn the_mark_of_the_leader_moves_with_the_role() {
 fn a_volume_without_a_primary_says_why_nobody_takes_over() {
     with_cluster("status_blocked", ClusterOptions::sized(SIZE), |cluster| {
         cluster.wait_in_sync(SYNC_LIMIT)?;
-        let (newest, older) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let newest = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let older = cluster.secondary()?;
         cluster.kill(&older)?;
         cluster.wait_removed(&newest, &["vol0"], &older, SYNC_LIMIT)?;
         cluster.kill(&newest)?;
@@ -142,7 +143,8 @@ fn whoever_reaches_the_leader_alone_can_be_promoted() {
 #[test]
 fn a_promotion_without_a_quorum_names_who_is_missing() {
     with_cluster("promote_no_quorum", ClusterOptions::sized(SIZE), |cluster| {
-        let (primary, asked) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let asked = cluster.secondary()?;
         let away = [primary, cluster.witness()?];
         cluster.kill_at_once(&away)?;
         for force in [&[][..], &["--force"]] {
@@ -162,7 +164,8 @@ fn a_promotion_without_a_quorum_names_who_is_missing() {
         cluster.wait_in_sync(SYNC_LIMIT)?;
 
         // Cluster managers repeat what they asked for. That succeeds only while the primary can know that it is one.
-        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let secondary = cluster.secondary()?;
         cluster.cli(&primary, &["promote", "vol0"])?.ok()?;
         let away = [secondary, cluster.witness()?];
         cluster.kill_at_once(&away)?;
@@ -213,7 +216,8 @@ fn a_volume_is_created_on_a_node_whose_start_the_leader_learns_late() {
     with_hosts("create_after_start", options, |cluster, bridge| {
         let leader = wait_for("a leader", START_LIMIT, || leader(cluster, "n1"))?;
         let others: Vec<_> = ["n1", "n2", "n3"].into_iter().filter(|node| *node != leader).collect();
-        let (asked, first) = (others[0], others[1]);
+        let asked = others[0];
+        let first = others[1];
         cluster.create_volume("before", SIZE, &[first])?;
         cluster.kill(first)?;
         bridge.cut_pair(host(first)?, host(&leader)?)?;

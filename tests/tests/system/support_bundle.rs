@@ -59,7 +59,9 @@ fn keys(dir: &Path) -> Result<Vec<String>> {
 /// Makes a bundle on n1, and returns its files by name. Fails if it has one of the `secrets`.
 fn bundle(cluster: &Cluster, name: &str, secrets: &[String]) -> Result<BTreeMap<String, String>> {
     let path = |name: &str| cluster.dir().join(name).display().to_string();
-    let (file, log, config) = (path(name), path("copied.log"), cluster.node("n1")?.config);
+    let file = path(name);
+    let log = path("copied.log");
+    let config = cluster.node("n1")?.config;
     fs::write(&log, cluster.log("n1"))?;
     let words = ["support-bundle", "-o", &file, "--log", &log, "--config", &config.to_string_lossy()];
     let said = cluster.cli("n1", &words)?.ok()?.text();
@@ -90,7 +92,8 @@ fn has(files: &BTreeMap<String, String>, wanted: &[(&str, &str)]) -> Result<()> 
 #[test]
 fn a_bundle_has_no_secret_and_says_what_is_missing() {
     with_hosts("support_bundle", ClusterOptions::sized(4 << 20).long_lease(), |hosts| {
-        let (dir, config) = (hosts.cluster.dir().to_owned(), hosts.cluster.node("n1")?.config);
+        let dir = hosts.cluster.dir().to_owned();
+        let config = hosts.cluster.node("n1")?.config;
         let valid = fs::read_to_string(&config)? + "# root's password is s3cret-comment\n";
         fs::write(&config, &valid)?;
         hosts.cluster.stop_node("n1")?;
@@ -106,7 +109,8 @@ fn a_bundle_has_no_secret_and_says_what_is_missing() {
             hosts.wait(service, |shown| shown["state"] == "failed")?;
         }
         wait_for("the secrets to spread", SERVICE_LIMIT, || {
-            let (log, status) = (hosts.cluster.log("n1"), ask(&["status", "--json"])?);
+            let log = hosts.cluster.log("n1");
+            let status = ask(&["status", "--json"])?;
             let spread = ["s3cret-start", "s3cret-environment", "s3cret-stop", "s3cret-key"];
             ensure!(
                 spread.iter().all(|secret| log.contains(secret)) && status.contains("s3cret-environment")

@@ -82,7 +82,11 @@ impl Candidate {
 
     pub(super) fn duty_floor(dir: &Path) -> Result<Self> {
         let (only, places, json, against, sums_cache) = Default::default();
-        let (rounds, time, size, fresh, transport) = (0, Duration::ZERO, SIZE, false, Transport::Unix);
+        let rounds = 0;
+        let time = Duration::ZERO;
+        let size = SIZE;
+        let fresh = false;
+        let transport = Transport::Unix;
         let options =
             CompareOptions { rounds, time, only, places, size, fresh, transport, json, against, sums_cache };
         let subject = start_floor("floor-duty", dir, &options)?;
@@ -138,14 +142,15 @@ impl Candidate {
 
     /// Sends as many requests as the job has in flight, to scattered places, and awaits all answers.
     pub(super) fn batch(&mut self, NamedJob { job, depth, .. }: &NamedJob) -> Result<()> {
-        let (len, used) = (job.block_size, self.connections.len().min(*depth));
+        let len = job.block_size;
+        let used = self.connections.len().min(*depth);
         let (command, sent, received) = if job.writes() {
             (proto::NBD_CMD_WRITE, len as usize, 0)
         } else {
             (proto::NBD_CMD_READ, 0, len as usize)
         };
-        let (flags, content) =
-            (if job.fua { proto::NBD_CMD_FLAG_FUA } else { 0 }, vec![self.requests as u8 | 1; sent]);
+        let flags = if job.fua { proto::NBD_CMD_FLAG_FUA } else { 0 };
+        let content = vec![self.requests as u8 | 1; sent];
         let share = |number: usize| (depth - number).div_ceil(used);
         for (number, connection) in self.connections[..used].iter_mut().enumerate() {
             let mut bytes = Vec::with_capacity(share(number) * (proto::REQUEST_LEN + sent));

@@ -128,7 +128,9 @@ fn measure(all: &mut [Candidate], job: &NamedJob, rounds: u16) -> Result<f64> {
     for _ in 0..rounds {
         for (candidate, costs) in all.iter_mut().zip(&mut costs) {
             candidate.batch(job)?;
-            let (before, begun, mut requests) = (candidate.run_times(), Instant::now(), 0);
+            let before = candidate.run_times();
+            let begun = Instant::now();
+            let mut requests = 0;
             while begun.elapsed() < SLICE {
                 candidate.batch(job)?;
                 requests += job.depth;

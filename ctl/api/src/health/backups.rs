@@ -12,7 +12,8 @@ use crate::{StatusView, VolumeView};
 
 /// The findings about the backups of one volume. Each tells of one target, and names the others with the same trouble.
 pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> {
-    let (name, mut found) = (&volume.name, Vec::new());
+    let name = &volume.name;
+    let mut found = Vec::new();
     let has_targets = status.feature_level >= Level::PLANS.into();
     for rule in [damaged, failed, overdue, missing] {
         let mut all = volume.targets().iter().filter_map(|target| Some((target, rule(name, target)?)));
@@ -74,7 +75,8 @@ fn failed(name: &str, target: &TargetStatus) -> Option<Found> {
 }
 
 fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
-    let (runs, place) = (&target.runs, &target.place);
+    let runs = &target.runs;
+    let place = &target.place;
     let (last, interval) = runs.last.as_ref().zip(runs.interval_s).filter(|_| runs.is_overdue)?;
     let age =
         if last.age_s == 0 { "of the future, so a clock is wrong".into() } else { span(last.age_s) + " old" };
@@ -99,8 +101,8 @@ pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<F
     if service.volumes.len() < 2 || status.feature_level < K::HalfProtected.level().into() {
         return None;
     }
-    let (name, volumes) =
-        (&service.name, Vec::from_iter(service.volumes.iter().filter_map(|name| status.volume(name))));
+    let volumes = Vec::from_iter(service.volumes.iter().filter_map(|name| status.volume(name)));
+    let name = &service.name;
     let lacking = |covers: &dyn Fn(&VolumeView) -> bool| {
         let names =
             Vec::from_iter(volumes.iter().filter(|volume| !covers(volume)).map(|volume| &*volume.name));
@@ -122,7 +124,8 @@ pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<F
     let counts =
         |target: &&TargetStatus| target.runs.interval_s.is_some() || !has_whole && target.runs.last.is_some();
     let backup = targets().filter(counts).find_map(|target| {
-        let (place, names) = (quoted(&target.place), gap(target)?);
+        let place = quoted(&target.place);
+        let names = gap(target)?;
         Some(match &target.plan {
             Some(plan) => (
                 format!("backup plan {plan} lacks {names}"),

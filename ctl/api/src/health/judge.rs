@@ -95,7 +95,8 @@ impl Judge<'_> {
         };
         let mut rest =
             Vec::from_iter(node.troubled_devices.iter().filter(|it| it.kind == kind.word() && !is_told(it)));
-        let (mut texts, mut advice) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut advice = Vec::new();
         while let Some(&first) = rest.first().filter(|_| texts.len() < DEVICE_ADVICE_MAX) {
             let alike =
                 Vec::from_iter(rest.extract_if(.., |it| it.advice == first.advice).map(|it| &it.volume));
@@ -160,7 +161,8 @@ impl Judge<'_> {
         let status = self.status;
         let voters = || status.nodes.iter().filter(|node| node.votes);
         let here: Vec<_> = voters().filter(|node| node.reachable).map(|node| node.name.as_str()).collect();
-        let (all, reached) = (voters().count(), here.len());
+        let all = voters().count();
+        let reached = here.len();
         // A served volume proves a quorum, whichever nodes the asked node reaches. The first release names no voters.
         if all > 0 && !is_quorum(reached, all) && !status.volumes.iter().any(|volume| volume.serving) {
             let text = format!("no quorum: {} reaches {reached} of {all} voters", status.asked);
@@ -247,7 +249,8 @@ impl Judge<'_> {
         let name = &volume.name;
         let why = format!("see `blkrepl why {name}`");
         for replica in volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Failed) {
-            let (node, failure) = (&replica.node, replica.failure.as_deref().unwrap_or("it has failed"));
+            let node = &replica.node;
+            let failure = replica.failure.as_deref().unwrap_or("it has failed");
             let text = format!("the replica of volume {name} on {node} has failed: {failure}");
             self.add(K::ReplicaFailed, name, text, &why).node = Some(node.clone());
         }
@@ -334,7 +337,8 @@ impl Judge<'_> {
     /// Judges a volume that is served and has several replicas.
     fn writer(&mut self, volume: &VolumeView) {
         let name = &volume.name;
-        let (hosts, granted) = (&self.status.hosts, volume.grants.iter().flat_map(|grants| &grants.writers));
+        let hosts = &self.status.hosts;
+        let granted = volume.grants.iter().flat_map(|grants| &grants.writers);
         let is_silent = |writer: &&String| {
             hosts.binary_search_by(|host| host.name.cmp(writer)).is_ok_and(|at| hosts[at].silent_s.is_some())
         };
@@ -363,7 +367,8 @@ impl Judge<'_> {
     }
 
     fn copies(&mut self, volume: &VolumeView, why: &str) {
-        let (name, all) = (&volume.name, volume.replicas.len());
+        let name = &volume.name;
+        let all = volume.replicas.len();
         // The replica's state counts too: a dead member stays in the in-sync set until its removal is committed.
         let is_out = |r: &&ReplicaView| r.state != ReplicaState::InSync || !volume.in_sync.contains(&r.node);
         let mut out: Vec<_> =
@@ -422,8 +427,10 @@ impl Judge<'_> {
     }
 
     fn service(&mut self, service: &ServiceView) {
-        let (name, node) = (&service.name, service.node.as_deref().unwrap_or_default());
-        let (show, reason) = (format!("see `blkrepl service show {name}`"), service.reason.as_deref());
+        let name = &service.name;
+        let node = service.node.as_deref().unwrap_or_default();
+        let show = format!("see `blkrepl service show {name}`");
+        let reason = service.reason.as_deref();
         let is_up = matches!(service.state, ServiceState::Running | ServiceState::Migrating);
         let uses = |volume: &&VolumeView| {
             service.spec.iter().flat_map(|spec| &spec.volumes).any(|used| used.name == volume.name)
@@ -468,7 +475,8 @@ impl Judge<'_> {
 
     /// Judges what would become of a service after a failure.
     fn outlook(&mut self, service: &ServiceView) {
-        let (name, losses) = (&service.name, self.losses);
+        let name = &service.name;
+        let losses = self.losses;
         let loss = losses.iter().find_map(|(node, loss)| Some((node, loss.services.get(name)?)));
         // In maintenance mode no service has a standby, and one finding says so for all.
         if let Some((node, why)) = loss.filter(|_| self.status.maintenance.is_none()) {

@@ -42,7 +42,8 @@ pub fn mirror_line(mirror: &MirrorView) -> String {
 
 /// True if a mirror stops the service, or one that it starts after.
 pub(super) fn stops(status: &StatusView, service: &ServiceView) -> bool {
-    let (mut open, mut seen) = (vec![service], BTreeSet::new());
+    let mut open = vec![service];
+    let mut seen = BTreeSet::new();
     while let Some(next) = open.pop() {
         let Some(spec) = &next.spec else { continue };
         let mut mirrors = spec.volumes.iter().filter_map(|used| mirror_of(status, &used.name));
@@ -68,7 +69,9 @@ fn split(mirror: &MirrorView) -> Option<Found> {
 }
 
 fn diverged(mirror: &MirrorView) -> Option<Found> {
-    let (name, why, standby) = (&mirror.name, mirror.diverged.as_ref()?, standby(mirror));
+    let name = &mirror.name;
+    let why = mirror.diverged.as_ref()?;
+    let standby = standby(mirror);
     let age = mirror
         .age_s()
         .map(|age| format!(", and the recovery point is {} old", span(age)))
@@ -112,7 +115,8 @@ fn switching(mirror: &MirrorView) -> Option<Found> {
 }
 
 fn differs(mirror: &MirrorView) -> Option<Found> {
-    let (name, comparison) = (&mirror.name, mirror.comparison.as_ref()?);
+    let name = &mirror.name;
+    let comparison = mirror.comparison.as_ref()?;
     let text = format!("the sites of mirror {name} differ in {}", bytes(comparison.differing_bytes));
     Some((K::MirrorDiffers, text, comparison.advice(name)?))
 }
@@ -127,13 +131,15 @@ fn far_site(mirror: &MirrorView) -> Option<Found> {
 }
 
 fn blocked(mirror: &MirrorView) -> Option<Found> {
-    let (name, why) = (&mirror.name, mirror.blocked.as_ref()?);
+    let name = &mirror.name;
+    let why = mirror.blocked.as_ref()?;
     let text = format!("mirror {name} is blocked, because the standby has no room for a pass: {why}");
     Some((K::MirrorBlocked, text, free_space(mirror)))
 }
 
 fn behind(mirror: &MirrorView) -> Option<Found> {
-    let (name, age) = (&mirror.name, span(mirror.age_s().filter(|_| mirror.is_behind())?));
+    let name = &mirror.name;
+    let age = span(mirror.age_s().filter(|_| mirror.is_behind())?);
     let (why, advice) = obstacle(mirror).unwrap_or_else(|| match (mirror.pass, mirror.rate) {
         (Some(pass), Some(rate)) => (
             format!("a pass is at {}, limited to {} a second", pass.words(), bytes(rate)),
@@ -335,7 +341,8 @@ mod tests {
         use Origin::{Manual, Mirror, Schedule};
         use PointKind::{Evicted, Snapshot};
         let found = |kinds: &[PointKind], origins: &[Origin]| {
-            let (mut status, mut all) = (samples::with(None), inventory(kinds, 95 << 20));
+            let mut status = samples::with(None);
+            let mut all = inventory(kinds, 95 << 20);
             all.points.iter_mut().zip(origins).for_each(|(listed, origin)| listed.point.origin = *origin);
             status.volumes[0].snapshots = Some(snapshots(&all));
             status.mirrors = vec![mirror(Role::Standby, Some(5))];

@@ -12,7 +12,8 @@ pub(super) type Found = (K, String, String);
 /// The findings about one volume. `has_recovery_point`: one of its snapshots is the recovery point of a mirror, which
 /// is never evicted.
 pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
-    let (name, mut found) = (&volume.name, Vec::new());
+    let name = &volume.name;
+    let mut found = Vec::new();
     if let Some(status) = &volume.snapshots
         && let Some(points) = &status.points
     {
@@ -75,7 +76,8 @@ fn damaged(name: &str, points: &PointsSummary) -> Option<Found> {
 
 fn low(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {
     const WHY: &str = "which grows by itself only up to --snapshot-limit and while its disks have room";
-    let (next, room) = (points.next_evicted.as_ref()?, bytes(points.room_bytes));
+    let next = points.next_evicted.as_ref()?;
+    let room = bytes(points.room_bytes);
     let text = format!(
         "the snapshots of volume {name} use {}% of their room of {room}; when it is full, {name}@{next} is evicted",
         points.percent()

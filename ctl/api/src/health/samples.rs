@@ -35,10 +35,16 @@ pub fn with(kind: Option<K>) -> StatusView {
 
 /// Causes a finding. `loss` is what stops with n1.
 fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
-    let (nodes, volume, service) = (&mut status.nodes, &mut status.volumes[0], &mut status.services[0]);
+    let nodes = &mut status.nodes;
+    let volume = &mut status.volumes[0];
+    let service = &mut status.services[0];
     match kind {
         K::NotFormed => status.cluster = None,
-        K::NoQuorum => (nodes[0].reachable, nodes[2].reachable, volume.serving) = (false, false, false),
+        K::NoQuorum => {
+            nodes[0].reachable = false;
+            nodes[2].reachable = false;
+            volume.serving = false;
+        }
         K::NotServed => volume.serving = false,
         K::WritesFail => volume.replicas[0].write_trouble = Some("no space left".into()),
         K::ServiceGivenUp => service.state = ServiceState::Failed,
@@ -56,9 +62,13 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             volume.replicas[0].checksums = Some(checksums(kind))
         }
         K::ServiceNotReady => {
-            (service.state, service.reason) = (ServiceState::Stopping, Some("s3cret".into()))
+            service.state = ServiceState::Stopping;
+            service.reason = Some("s3cret".into());
         }
-        K::ServiceForced => (service.state, service.history[0].forced) = (ServiceState::Stopped, true),
+        K::ServiceForced => {
+            service.state = ServiceState::Stopped;
+            service.history[0].forced = true;
+        }
         K::NoWitness => nodes[1..].iter_mut().for_each(|node| node.votes = false),
         K::OneCopy => volume.replicas.truncate(1),
         K::FirstSync => {
@@ -69,9 +79,11 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NoStandby => drop(loss.services.insert("db".into(), "n2 is barred".into())),
         K::PoolUnusable | K::PoolFull | K::Overfill => nodes[0].storage.push(pool(kind)),
         K::RollingBack | K::RollbackStuck => {
-            let (mut all, is_stuck) = (inventory(&[PointKind::Snapshot], 0), kind == K::RollbackStuck);
+            let mut all = inventory(&[PointKind::Snapshot], 0);
+            let is_stuck = kind == K::RollbackStuck;
             all.rollback = Some(Rollback { name: "p0".into(), done_bytes: 1, total_bytes: 2, is_stuck });
-            (volume.serving, volume.snapshots) = (false, Some(snapshots(&all)));
+            volume.serving = false;
+            volume.snapshots = Some(snapshots(&all));
         }
         K::SnapshotEvicted => volume.snapshots = Some(snapshots(&inventory(&[PointKind::Evicted], 0))),
         K::PinnedSnapshotLost | K::SnapshotDamaged => volume.snapshots = Some(snapshots(&harmed(kind))),
@@ -99,7 +111,8 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             status.mirrors.push(MirrorView { comparison, ..mirror(MirrorRole::Source, Some(45)) });
         }
         K::MirrorFarSite => {
-            let (kind, text) = (K::BadBlocks.word().into(), "volume db has no good copy of 1 block".into());
+            let kind = K::BadBlocks.word().into();
+            let text = "volume db has no good copy of 1 block".into();
             let far_findings = Some(vec![crate::mirrors::FarFindingView { kind, text }]);
             status.mirrors.push(MirrorView { far_findings, ..mirror(MirrorRole::Source, Some(45)) });
         }
@@ -126,9 +139,13 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NoSentry => nodes[0].lacks_sentry = true,
         K::Unfinished => {
             let fill = json!({"source": "0".repeat(32), "what": "a copy of db@monday", "is_finished": false});
-            (volume.fill, volume.attached) = (from_value(fill).unwrap(), None);
+            volume.fill = from_value(fill).unwrap();
+            volume.attached = None;
         }
-        K::Demoted => (volume.serving, volume.demoted) = (false, true),
+        K::Demoted => {
+            volume.serving = false;
+            volume.demoted = true;
+        }
         K::Relocating => volume.relocation = Some(["n1".into(), "n2".into()]),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
@@ -193,9 +210,11 @@ fn doubt(kind: K, status: &mut StatusView) {
 
 /// Leaves the volume without protection, or else a second volume of the service.
 fn expose(kind: K, status: &mut StatusView) {
-    (status.feature_level, status.requires_backups) = (kind.level().into(), kind == K::Unprotected);
+    status.feature_level = kind.level().into();
+    status.requires_backups = kind == K::Unprotected;
     if kind == K::HalfProtected {
-        (status.volumes, status.services[0].volumes) = (cluster(2).volumes, vec!["v00".into(), "v01".into()]);
+        status.volumes = cluster(2).volumes;
+        status.services[0].volumes = vec!["v00".into(), "v01".into()];
         status.volumes[0].schedule = Some(schedule());
     }
 }
@@ -207,7 +226,8 @@ fn harmed(kind: K) -> blkrepl_snapshots::Inventory {
     if kind == K::SnapshotDamaged {
         listed.lost_bytes = 4096;
     } else {
-        (listed.point.kind, listed.point.is_pinned) = (PointKind::Evicted, true);
+        listed.point.kind = PointKind::Evicted;
+        listed.point.is_pinned = true;
     }
     all
 }
@@ -233,7 +253,8 @@ pub fn all() -> impl Iterator<Item = (K, StatusView, String)> {
 }
 
 fn mirror_with_gap() -> MirrorView {
-    let (text, advice) = ("service db would run nowhere".into(), "create it at the far site".into());
+    let text = "service db would run nowhere".into();
+    let advice = "create it at the far site".into();
     let service_gaps = vec![crate::mirrors::ServiceGap { text, advice, bars_switch: true }];
     MirrorView { service_gaps, ..mirror(MirrorRole::Source, Some(45)) }
 }

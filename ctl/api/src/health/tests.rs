@@ -16,13 +16,15 @@ fn a_sound_cluster_has_no_finding_and_says_what_that_means() {
 fn each_kind_is_in_the_first_line_of_status_in_health_in_the_overview_and_in_the_manual() {
     let manual = include_str!("../../../../docs/how-to/health.md");
     for (kind, status, phrase) in samples::all() {
-        let (health, overview) = (status.judged(), Overview::of(&status, &Loads::new()));
+        let health = status.judged();
+        let overview = Overview::of(&status, &Loads::new());
         let finding = health.findings.iter().find(|finding| finding.is(kind)).unwrap();
         assert_eq!((health.level, overview.level), (kind.severity(), kind.severity()), "{kind:?}");
         assert_eq!(finding.subject.is_none(), kind.about() == About::Cluster, "{kind:?}");
         assert_eq!(finding.node.is_some(), kind.about() == About::Replica, "{kind:?}");
         assert!(overview.findings.contains(&phrase), "{kind:?}: {overview:?}");
-        let (text, told) = (render::status(&status), report(&status));
+        let text = render::status(&status);
+        let told = report(&status);
         let first = text.lines().next().unwrap();
         assert!(first.starts_with(level_word(kind.severity())) && first.contains(&phrase), "{first}");
         assert!(told.contains(&finding.text) && told.contains(&finding.advice), "{told}");
@@ -157,7 +159,9 @@ fn each_device_gets_its_own_advice() {
     let devices = &mut status.nodes[0].troubled_devices;
     for (volume, advice) in [("a", "unmap a"), ("b", "map it"), ("c", "unmap c"), ("d", "unmap d")] {
         let mut next = devices[0].clone();
-        (next.volume, next.text, next.advice) = (volume.into(), format!("{volume} is lost"), advice.into());
+        next.volume = volume.into();
+        next.text = format!("{volume} is lost");
+        next.advice = advice.into();
         devices.push(next);
     }
     let found = judge(&status, None, Vec::new()).findings.remove(0);

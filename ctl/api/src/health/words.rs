@@ -128,8 +128,8 @@ pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
 
 /// A finding with its advice.
 fn in_full(finding: &Finding) -> String {
-    let (risk, is_risk) =
-        (finding.risk(), finding.known_kind().map(FindingKind::nature) == Some(Nature::Risk));
+    let risk = finding.risk();
+    let is_risk = finding.known_kind().map(FindingKind::nature) == Some(Nature::Risk);
     let (word, advice) = match finding.severity {
         _ if finding.accepted => ("accepted", format!("`blkrepl health unaccept {risk}` takes that back")),
         Severity::Good | Severity::Busy => ("note", finding.advice.clone()),

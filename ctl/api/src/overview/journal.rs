@@ -112,7 +112,8 @@ impl Journal {
         }
         for (kind, volume, peer, what) in changes {
             let data = Map::from_iter([("peer".to_owned(), peer.as_str().into())]);
-            let (node, text) = (status.asked.clone(), format!("{peer} {what}"));
+            let node = status.asked.clone();
+            let text = format!("{peer} {what}");
             self.add(EventRecord { seq: 0, time_ms, node, volume, kind, text, data });
         }
         self.answered = status.nodes.iter().map(|node| (node.name.clone(), node.reachable)).collect();
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn the_failover_of_fifty_volumes_is_two_lines_also_without_an_event() {
-        let (mut journal, mut status) = (Journal::default(), cluster(50));
+        let mut journal = Journal::default();
+        let mut status = cluster(50);
         journal.compare(&status, 1000);
         assert_eq!(journal.last(9, None), []);
         fail_over(&mut status);
@@ -195,7 +197,8 @@ mod tests {
     #[test]
     fn what_the_history_tells_is_told_once_and_in_the_order_of_time() {
         for history_first in [true, false] {
-            let (mut journal, mut status) = (Journal::default(), cluster(1));
+            let mut journal = Journal::default();
+            let mut status = cluster(1);
             let volume = status.volumes[0].name.clone();
             let entry = |time_ms, kind| EventRecord { time_ms, ..event(kind, Some(&volume), kind) };
             let history = |journal: &mut Journal| {

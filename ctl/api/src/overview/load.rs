@@ -58,7 +58,8 @@ impl Load {
 
     /// Rates and latencies, rounded to a tenth.
     pub fn figures(&self) -> [Option<f32>; 8] {
-        let ([reads, writes, flushes], [read, written]) = (self.requests.map(Some), self.bytes.map(Some));
+        let [reads, writes, flushes] = self.requests.map(Some);
+        let [read, written] = self.bytes.map(Some);
         let [read_us, write_us, flush_us] = self.latencies();
         [reads, writes, flushes, read, written, read_us, write_us, flush_us]
             .map(|figure| figure.map(|figure| (figure * 10.0).round() / 10.0))
@@ -91,9 +92,11 @@ struct TrafficSample {
 impl Meter {
     /// The loads since the last call.
     pub fn read(&mut self, status: &StatusView, at: Instant) -> Loads {
-        let (mut earlier, mut loads) = (std::mem::take(&mut self.last), Loads::new());
+        let mut earlier = std::mem::take(&mut self.last);
+        let mut loads = Loads::new();
         for volume in &status.volumes {
-            let (mut parts, mut is_known) = (Vec::new(), volume.primary.is_none());
+            let mut parts = Vec::new();
+            let mut is_known = volume.primary.is_none();
             for replica in &volume.replicas {
                 let key = (volume.id.clone(), replica.node.clone());
                 let boot = status.nodes.iter().find(|node| node.name == replica.node).map_or(0, |n| n.boot);
@@ -128,7 +131,8 @@ mod tests {
 
     /// Reads `status` at a second, with so many writes of 500 us counted on n1 and n2.
     fn meter() -> impl FnMut(&StatusView, u64, [Option<u64>; 2]) -> Option<Load> {
-        let (mut meter, start) = (Meter::default(), Instant::now());
+        let mut meter = Meter::default();
+        let start = Instant::now();
         move |status, second, writes| {
             let mut status = status.clone();
             for (replica, writes) in status.volumes[0].replicas.iter_mut().zip(writes) {
@@ -145,7 +149,8 @@ mod tests {
 
     #[test]
     fn two_readings_give_rates_and_means() {
-        let (mut read, status) = (meter(), cluster(1));
+        let mut read = meter();
+        let status = cluster(1);
         assert_eq!(read(&status, 0, [Some(1000), Some(0)]), None);
         let load = read(&status, 2, [Some(1200), Some(0)]).unwrap();
         assert_eq!((load.requests, load.bytes), ([0.0, 100.0, 0.0], [0.0, 409_600.0]));
@@ -155,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_move_loses_nothing_and_a_failover_invents_nothing() {
-        let (mut read, mut status) = (meter(), cluster(1));
+        let mut read = meter();
+        let mut status = cluster(1);
         read(&status, 0, [Some(1000), Some(70_000)]);
         status.volumes[0].primary = Some("n2".into());
         assert_eq!(read(&status, 1, [Some(1030), Some(70_020)]).unwrap().all_requests(), 50.0);
@@ -165,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_silent_or_restarted_primary_has_no_load_rather_than_a_wrong_one() {
-        let (mut read, mut status) = (meter(), cluster(1));
+        let mut read = meter();
+        let mut status = cluster(1);
         read(&status, 0, [Some(1000), Some(0)]);
         assert_eq!(read(&status, 1, [None, Some(0)]), None);
         assert_eq!(read(&status, 2, [Some(1200), Some(0)]).unwrap().all_requests(), 100.0);

@@ -55,7 +55,8 @@ impl MirrorSummary {
             Some(FindingKind::MirrorSwitching) => "changing",
             Some(kind) => kind.label().trim_start_matches("mirror "),
         };
-        let (has_joined, is_linked) = (!view.far_nodes.is_empty(), view.link.node.is_some());
+        let has_joined = !view.far_nodes.is_empty();
+        let is_linked = view.link.node.is_some();
         let is_split = matches!(view.role, MirrorRole::Superseded | MirrorRole::Yielding)
             || view.far_role == Some(MirrorRole::Superseded);
         let flow = match is_standby(view) {

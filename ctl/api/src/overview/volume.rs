@@ -113,7 +113,10 @@ impl VolumeSummary {
             Some(kind) => kind.label(),
         };
         let VolumeView { id, name, size, primary, note, .. } = view;
-        let (id, name, primary, note) = (id.clone(), name.clone(), primary.clone(), note.clone());
+        let id = id.clone();
+        let name = name.clone();
+        let primary = primary.clone();
+        let note = note.clone();
         let protection = |cell, line, kinds: &[FindingKind]| {
             let meant = findings.iter().filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
             let level = meant.map(|finding| finding.severity).fold(Severity::Good, Severity::max);

@@ -62,7 +62,8 @@ pub fn show(volume: &str, point: &PointView, written_since: u64) -> String {
         lines.push(("group", group(point)));
     }
     if point.kind == PointKind::Snapshot {
-        let (kept, own) = (bytes(point.kept_bytes), bytes(point.own_bytes));
+        let kept = bytes(point.kept_bytes);
+        let own = bytes(point.own_bytes);
         lines.push(("space", format!("{kept}, of which deleting it frees {own}")));
     }
     lines.extend(point.changed_bytes.map(|changed| ("written before", bytes(changed))));

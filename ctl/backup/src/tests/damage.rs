@@ -125,7 +125,8 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
         files.iter().for_each(|(name, bytes)| fs::write(rig.path.join(name), bytes).unwrap());
         let (name, bytes) = files.iter().nth(rig.below(files.len() as u64) as usize).unwrap();
         // Headers and tables are small, and begin at the borders of clusters.
-        let (bits, cluster) = (bytes.len() as u64 * 8, rig.below(6) * BLOCK * 8);
+        let bits = bytes.len() as u64 * 8;
+        let cluster = rig.below(6) * BLOCK * 8;
         let bit = if round % 2 == 0 { rig.below(bits) } else { (cluster + rig.below(1000)) % bits };
         step("backup_flips", &format!("round {round}: bit {bit} of {name}"));
         rig.flip(name, bit);

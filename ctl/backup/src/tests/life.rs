@@ -46,8 +46,11 @@ fn cost_against(late: &mut Rig, early: &mut Rig, blocks: u64) -> f64 {
 #[test]
 fn hourly_backups_for_days_change_no_file_and_cost_no_more() {
     let Some((_top, mut rig)) = Rig::new("backup_days", 32 << 20) else { return };
-    (rig.every_s, rig.keep) = (Some(HOUR), Some("24x1h,7x1d,4x1w,12x1mo"));
-    let (mut before, mut worst, mut early) = (BTreeMap::new(), 0f64, None);
+    rig.every_s = Some(HOUR);
+    rig.keep = Some("24x1h,7x1d,4x1w,12x1mo");
+    let mut before = BTreeMap::new();
+    let mut worst = 0f64;
+    let mut early = None;
     rig.write(0..2048);
     let days = number("BLKREPL_BACKUP_DAYS").unwrap_or(rounds(3).clamp(2, 9));
     for day in 0..days {
@@ -55,13 +58,15 @@ fn hourly_backups_for_days_change_no_file_and_cost_no_more() {
         if day == 4 {
             early = Some(fork(&rig));
         }
-        let (mut has_full, mut changed) = (false, 0);
+        let mut has_full = false;
+        let mut changed = 0;
         for _hour in 0..24 {
             rig.work(64);
             changed += 64 * BLOCK;
             has_full |= rig.back_up().image.base.is_none();
         }
-        let (now, directory) = (stamps(&rig), rig.open());
+        let now = stamps(&rig);
+        let directory = rig.open();
         let differing = now.iter().filter(|(name, stamp)| before.get(*name) != Some(*stamp));
         let (old, new): (Vec<_>, Vec<_>) = differing.partition(|(name, _)| before.contains_key(*name));
         assert!(old.iter().all(|(name, _)| name.starts_with("manifest")), "day {day} has changed a file");
@@ -102,10 +107,13 @@ fn a_full_image_begins_when_the_chain_is_long_or_old() {
 #[test]
 fn a_schedule_prunes_neither_namesakes_nor_pinned_nor_manual_backups() {
     let Some((_top, mut rig)) = Rig::new("backup_scope", 70 * BLOCK) else { return };
-    (rig.every_s, rig.keep) = (Some(DAY), Some("1x1h"));
+    rig.every_s = Some(DAY);
+    rig.keep = Some("1x1h");
     rig.write(0..70);
     let real = rig.back_up().image;
-    (rig.volume_id, rig.blocks, rig.bookmarks) = ("2", Blocks::new(), Vec::new());
+    rig.volume_id = "2";
+    rig.blocks = Blocks::new();
+    rig.bookmarks = Vec::new();
     let pinned = rig.back_up();
     assert!(matches!(pinned.why, Some(Obstacle::OtherVolume(_))));
     rig.open().change(|manifest| manifest.images[1].pinned = true).unwrap();

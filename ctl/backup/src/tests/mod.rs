@@ -103,7 +103,8 @@ impl Rig {
         check_installed().inspect_err(|why| blkrepl_testkit::report::skipped(name, &why.to_string())).ok()?;
         let top = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (blocks, every_s, wish, keep, taken, bookmarks) = Default::default();
-        let (path, draws) = (top.path().join("nbd:a, b"), number("BLKREPL_SEED").unwrap_or(1) << 32);
+        let path = top.path().join("nbd:a, b");
+        let draws = number("BLKREPL_SEED").unwrap_or(1) << 32;
         Some((
             top,
             Self {
@@ -199,8 +200,10 @@ impl Rig {
 
     /// Restores an image. Fails if a block is wrong that the reader does not report, or if it reports a right one.
     fn restore(&self, image: &Image, despite_damage: bool) -> Result<Option<Loss>> {
-        let (directory, wanted) = (Directory::for_listing(&self.path)?, &self.taken[&image.id]);
-        let (mut passed, mut wrong) = (Vec::new(), Vec::new());
+        let directory = Directory::for_listing(&self.path)?;
+        let wanted = &self.taken[&image.id];
+        let mut passed = Vec::new();
+        let mut wrong = Vec::new();
         let loss = ImageReader::open(&directory, image)?.read(despite_damage, |run| {
             let blocks = run.offset() / BLOCK..run.end() / BLOCK;
             passed.push(run.offset()..run.end());
@@ -273,7 +276,8 @@ impl Rig {
 
     /// Flips a bit of the stored content of a block, which has to be one that does not compress.
     fn spoil(&self, image: &Image, block: u64) {
-        let (stored, wanted) = (&self.files()[&image.file], content(self.taken[&image.id][&block]));
+        let stored = &self.files()[&image.file];
+        let wanted = content(self.taken[&image.id][&block]);
         let at =
             stored.windows(32).position(|bytes| bytes == &wanted[..32]).expect("the file lacks the block");
         self.flip(&image.file, at as u64 * 8);

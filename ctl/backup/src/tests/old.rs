@@ -58,7 +58,8 @@ fn a_held_level_holds_the_format_and_never_lowers_it() {
 #[test]
 fn damage_in_an_old_chain_is_found_and_gets_no_sums() {
     let Some((_top, mut rig)) = with_old_chain("backup_old_damage") else { return };
-    let (listed, now) = (rig.listed(), rig.blocks.clone());
+    let listed = rig.listed();
+    let now = rig.blocks.clone();
     let unchanged = now.iter().find(|(block, seed)| **seed == 1 + 2 * **block).unwrap();
     rig.spoil(&listed[0], *unchanged.0);
     assert!(rig.restore(&listed[3], false).unwrap_err().is::<Damage>());
@@ -75,7 +76,8 @@ fn a_chain_beyond_the_limit_restores_and_ends() {
     let mut directory = rig.open();
     for number in 0..rounds(120).max(64) {
         let top = directory.manifest().images.last().unwrap().clone();
-        let (file, id) = (format!("db@{number}.qcow2"), PointId(number.into()));
+        let file = format!("db@{number}.qcow2");
+        let id = PointId(number.into());
         qemu::create(&directory, &file, top.size, BLOCK, Some(&top.file), false).unwrap();
         rig.taken.insert(id, rig.taken[&top.id].clone());
         rig.bookmarks = vec![id];

@@ -70,7 +70,9 @@ fn size(claim: &Claim) -> Size {
 }
 
 fn provision(context: &Context, claim: &Claim) -> Result<()> {
-    let (kube, spec, name) = (&context.kube, &claim.spec, name_for(claim));
+    let kube = &context.kube;
+    let spec = &claim.spec;
+    let name = name_for(claim);
     let class =
         claim.annotation("volume.beta.kubernetes.io/storage-class").unwrap_or(&spec.storage_class_name);
     let class = kube
@@ -99,7 +101,8 @@ fn provision(context: &Context, claim: &Claim) -> Result<()> {
         kube.set_finalizer(claim, FINALIZER, true)?;
     }
     let made = made.map_or_else(|| context.storage.create(&new), Ok)?;
-    let (meta, file_system) = (&claim.metadata, (new.content != Content::Block).then(|| word(new.content)));
+    let meta = &claim.metadata;
+    let file_system = (new.content != Content::Block).then(|| word(new.content));
     let volume = json!({
         "metadata": {"name": name, "finalizers": [FINALIZER], "annotations": {PROVISIONED_BY: DRIVER}},
         "spec": {
@@ -167,7 +170,8 @@ fn new_volume(context: &Context, claim: &Claim, class: &Class, machine: Option<&
 
 /// Each binding is checked from both ends, so that a claim cannot copy the data of another namespace.
 fn source(context: &Context, claim: &Claim, given: &Reference) -> Result<Source> {
-    let (namespace, Reference { kind, name, .. }) = (&claim.metadata.namespace, given);
+    let namespace = &claim.metadata.namespace;
+    let Reference { kind, name, .. } = given;
     ensure!(
         given.namespace.is_empty() || given.namespace == *namespace,
         "the source must be in the same namespace"

@@ -82,11 +82,14 @@ fn obstacle(
 
 /// One task judges all machines, so that two of them never leave on each other's account.
 fn drain(context: &Context) -> Result<()> {
-    let (kube, storage) = (&context.kube, &context.storage);
+    let kube = &context.kube;
+    let storage = &context.storage;
     let machines =
         Vec::from_iter(lock(&context.world).machines.iter().filter(|it| it.role().is_some()).cloned());
-    let (nodes, volumes) = (storage.admin.partial_status(&[])?.nodes, storage.volumes()?);
-    let (mut cordoned, mut leaving) = (Vec::<(Arc<Machine>, Option<Pod>)>::new(), BTreeSet::new());
+    let nodes = storage.admin.partial_status(&[])?.nodes;
+    let volumes = storage.volumes()?;
+    let mut cordoned = Vec::<(Arc<Machine>, Option<Pod>)>::new();
+    let mut leaving = BTreeSet::new();
     for machine in machines {
         if machine.spec.unschedulable {
             cordoned.push((Arc::clone(&machine), kube.get(&kube.namespace, &guard_name(&machine))?));

@@ -66,7 +66,8 @@ fn deleted_machines(world: &World) -> Vec<Arc<Machine>> {
         BTreeSet::from_iter(world.pods.iter().filter(|pod| pod.is_placed()).map(|pod| &pod.spec.node_name));
     let stand_in = |name: &String| {
         let mut machine = Machine::default();
-        (machine.metadata.name, machine.metadata.uid) = (name.clone(), name.clone());
+        machine.metadata.name = name.clone();
+        machine.metadata.uid = name.clone();
         Arc::new(machine)
     };
     names.into_iter().filter(|name| world.machines.get("", name).is_none()).map(stand_in).collect()
@@ -75,7 +76,8 @@ fn deleted_machines(world: &World) -> Vec<Arc<Machine>> {
 /// The pods on a machine that use blkrepl, and the volumes that they use or that the machine holds.
 fn stake(world: &World, machine: &Machine) -> (Vec<User>, Vec<Arc<VolumeBrief>>) {
     let user = |pod: &Arc<Pod>| {
-        let (all, owners) = (world.volumes_of(pod), &pod.metadata.owner_references);
+        let all = world.volumes_of(pod);
+        let owners = &pod.metadata.owner_references;
         let returns = owners.iter().any(|it| it.controller && !["DaemonSet", "Node"].contains(&&*it.kind));
         let is_bound = all
             .iter()
@@ -85,13 +87,13 @@ fn stake(world: &World, machine: &Machine) -> (Vec<User>, Vec<Arc<VolumeBrief>>)
             (is_bound, "it has an exclusive volume of another driver"),
             (!returns && !pod.is_deleted(), "no controller would start it elsewhere"),
         ];
-        let (volumes, stays) =
-            (all.iter().filter_map(|it| Some(it.id()?.into())), reasons.iter().find(|it| it.0));
+        let volumes = all.iter().filter_map(|it| Some(it.id()?.into()));
+        let stays = reasons.iter().find(|it| it.0);
         User { pod: Arc::clone(pod), volumes: volumes.collect(), stays: stays.map(|it| it.1) }
     };
     let pods = world.pods.iter().filter(|pod| pod.spec.node_name == machine.name() && pod.is_placed());
-    let (users, host) =
-        (Vec::from_iter(pods.map(user).filter(|it| !it.volumes.is_empty())), names::host(machine.name()));
+    let users = Vec::from_iter(pods.map(user).filter(|it| !it.volumes.is_empty()));
+    let host = names::host(machine.name());
     let used = BTreeSet::from_iter(users.iter().flat_map(|it| &it.volumes));
     let all = world.storage.iter().flat_map(BTreeMap::values);
     let volumes = all.filter(|it| used.contains(&it.id) || holders(it).contains(&&*host)).cloned().collect();
@@ -116,7 +118,8 @@ fn spare(users: &mut [User], kept: &mut BTreeSet<String>) {
 
 /// A refused connection is an answer too: the machine runs, and only its kubelet does not.
 fn answers(machine: &Machine) -> bool {
-    let (status, begun) = (&machine.status, Instant::now());
+    let status = &machine.status;
+    let begun = Instant::now();
     let address =
         status.addresses.iter().filter(|it| it.r#type == "InternalIP").find_map(|it| it.address.parse().ok());
     let Some((address, kubelet)) = address.zip(status.daemon_endpoints.get("kubeletEndpoint")) else {
@@ -136,8 +139,8 @@ pub(super) fn probe_new_machines(world: &World, tasks: &Tasks) {
         return;
     }
     tasks.every(10, "Probe", |context| {
-        let (machines, old) =
-            (Vec::from_iter(lock(&context.world).machines.iter().cloned()), lock(&context.probed).clone());
+        let machines = Vec::from_iter(lock(&context.world).machines.iter().cloned());
+        let old = lock(&context.probed).clone();
         let new = machines.iter().filter(|it| old.contains(&it.metadata.uid) || answers(it));
         *lock(&context.probed) = new.map(|it| it.metadata.uid.clone()).collect();
         Ok(())
@@ -164,8 +167,8 @@ fn examine(
     mut users: Vec<User>,
     volumes: &[Arc<VolumeBrief>],
 ) -> Result<()> {
-    let (host, names) =
-        (names::host(machine.name()), Vec::from_iter(volumes.iter().map(|it| it.name.as_str())));
+    let host = names::host(machine.name());
+    let names = Vec::from_iter(volumes.iter().map(|it| it.name.as_str()));
     let quiet_now = || Ok::<_, anyhow::Error>(quiet(&context.hosts()?, machine).unwrap_or_default());
     let runs = answers(machine);
     if runs {
@@ -219,9 +222,12 @@ fn move_pods(
     kept: &BTreeSet<String>,
     runs: bool,
 ) -> Result<()> {
-    let (kube, name, host) = (&context.kube, machine.name(), names::host(machine.name()));
+    let kube = &context.kube;
+    let name = machine.name();
+    let host = names::host(machine.name());
     // This fails without a quorum.
-    let (volumes, mut kept) = (context.storage.volumes()?, kept.clone());
+    let volumes = context.storage.volumes()?;
+    let mut kept = kept.clone();
     let moved = Vec::from_iter(users.iter().filter(|it| it.stays.is_none()));
     if !moved.is_empty() {
         set_taint(context, name, true)?;

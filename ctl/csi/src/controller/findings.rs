@@ -23,7 +23,8 @@ pub(super) fn plan(tasks: &Tasks) {
 }
 
 fn report(context: &Context) -> Result<()> {
-    let (status, hosts) = (context.storage.admin.status()?, context.hosts()?);
+    let status = context.storage.admin.status()?;
+    let hosts = context.hosts()?;
     let events = events(&lock(&context.world), &status, hosts.has_quorum);
     events.iter().for_each(|(about, reason, text)| context.kube.warn(about, reason, text));
     Ok(())
@@ -58,7 +59,8 @@ fn events(world: &World, status: &StatusView, has_quorum: bool) -> Vec<(About, S
         })
     };
     let machines = || world.machines.iter().filter(|it| it.role().is_some());
-    let (mut all, health) = (Vec::new(), status.judged());
+    let mut all = Vec::new();
+    let health = status.judged();
     let event = |about, it: &Finding| (about, reason(&it.kind), format!("{}. Next: {}", it.text, advice(it)));
     let Some(stored) = world.storage.as_ref().filter(|_| has_quorum) else {
         // This node may be the one that is cut off, so it judges no other.
@@ -87,7 +89,8 @@ fn events(world: &World, status: &StatusView, has_quorum: bool) -> Vec<(About, S
         ours.filter(|it| !known.contains_key(&*it.id) && !coming.contains(&it.name)).map(|it| &*it.name),
     );
     if !orphans.is_empty() {
-        let (count, named) = (orphans.len(), orphans[..orphans.len().min(NAMED_MAX)].join(", "));
+        let count = orphans.len();
+        let named = orphans[..orphans.len().min(NAMED_MAX)].join(", ");
         let text = format!(
             "volumes without a PersistentVolume: {count}, such as {named}. They stay; see docs/how-to/kubernetes.md"
         );

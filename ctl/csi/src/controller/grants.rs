@@ -48,7 +48,8 @@ fn plan_one(
     (volume, stored): (&Arc<Volume>, &Arc<VolumeBrief>),
     pods: &[&Arc<Pod>],
 ) {
-    let (holders, name) = (holders(stored), &volume.spec.claim_ref.name);
+    let holders = holders(stored);
+    let name = &volume.spec.claim_ref.name;
     let (served, mut waiting): (Vec<&Arc<Pod>>, Vec<_>) =
         pods.iter().partition(|pod| holders.contains(&&*host_of(pod)));
     // A machine gives a volume back after it has unmounted it. Until then it may have unwritten data.
@@ -63,7 +64,8 @@ fn plan_one(
     waiting.retain(|pod| {
         !pod.is_deleted() && world.machines.get("", &pod.spec.node_name).is_some_and(|it| !is_tainted(it))
     });
-    let (sharing, is_raw) = (sharing(&volume.spec.access_modes), volume.spec.volume_mode == "Block");
+    let sharing = sharing(&volume.spec.access_modes);
+    let is_raw = volume.spec.volume_mode == "Block";
     // The first grant for a file system lets a reader write, so that it can replay the journal.
     let replays = !is_raw && stored.grants.is_none();
     for (at, pod) in waiting.into_iter().enumerate() {

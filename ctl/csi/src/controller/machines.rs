@@ -61,8 +61,9 @@ fn public_key(request: &SigningRequest) -> Result<Option<String>> {
 }
 
 fn admit_host(context: &Context, machine: &Machine, request: &SigningRequest) -> Result<()> {
-    let (client, role, public_key) =
-        (names::host(machine.name()), Some(ClientRole::Host), public_key(request)?);
+    let client = names::host(machine.name());
+    let role = Some(ClientRole::Host);
+    let public_key = public_key(request)?;
     let add = ClientAdd { client, volumes: [].into(), valid_s: None, replace: false, role, public_key };
     let files = match context.storage.admin.ask(&add) {
         // The machine was wiped.
@@ -75,9 +76,11 @@ fn admit_host(context: &Context, machine: &Machine, request: &SigningRequest) ->
 }
 
 fn admit_node(context: &Context, machine: &Machine, request: &SigningRequest) -> Result<()> {
-    let (admin, node, public_key) =
-        (&context.storage.admin, names::node(machine.name()), public_key(request)?);
-    let (status, volumes) = (admin.partial_status(&[])?, context.storage.volumes()?);
+    let admin = &context.storage.admin;
+    let node = names::node(machine.name());
+    let public_key = public_key(request)?;
+    let status = admin.partial_status(&[])?;
+    let volumes = context.storage.volumes()?;
     let known = status.nodes.iter().find(|it| it.name == node);
     let invited = match known {
         Some(known) if known.reachable => {
@@ -112,7 +115,8 @@ fn admit_node(context: &Context, machine: &Machine, request: &SigningRequest) ->
 
 /// Each node with its machine. A machine that has lost its label gets it back, or its node would never start.
 fn members(context: &Context) -> Result<Vec<(NodeView, Arc<Machine>)>> {
-    let (nodes, world) = (context.storage.admin.partial_status(&[])?.nodes, lock(&context.world));
+    let nodes = context.storage.admin.partial_status(&[])?.nodes;
+    let world = lock(&context.world);
     let with_node = |machine: &Arc<Machine>| {
         let name = names::node(machine.name());
         Some((nodes.iter().find(|it| it.name == name)?.clone(), Arc::clone(machine)))
@@ -140,7 +144,8 @@ fn set_up(context: &Context) -> Result<()> {
     let pools =
         if context.pools.is_empty() { [].into() } else { context.storage.admin.ask(&Intent {})?.pools };
     for (node, machine) in members(context)? {
-        let (nodes, mut results) = (vec![node.name.clone()], Vec::new());
+        let nodes = vec![node.name.clone()];
+        let mut results = Vec::new();
         let zone = machine.label(ZONE_LABEL).filter(|zone| !["", "none"].contains(zone)).map(names::safe);
         if let Some(zone) = zone.filter(|zone| node.zone.as_ref() != Some(zone)) {
             results.push(context.storage.change(NodeSet { nodes: nodes.clone(), zone }));

@@ -29,7 +29,8 @@ fn name_for(content: &SnapshotContent) -> String {
 }
 
 fn create(context: &Context, content: &SnapshotContent) -> Result<()> {
-    let (kube, source) = (&context.kube, &content.spec.source);
+    let kube = &context.kube;
+    let source = &content.spec.source;
     if !content.has_finalizer(FINALIZER) {
         return create(context, &kube.set_finalizer(content, FINALIZER, true)?);
     }

@@ -72,7 +72,9 @@ impl Tasks {
         work: impl FnOnce(&Context, &T) -> Result<()> + Send + 'static,
     ) {
         if self.take_turn(kind, &object.meta().uid) {
-            let (uid, about, object) = (object.meta().uid.clone(), About::of(&**object), Arc::clone(object));
+            let uid = object.meta().uid.clone();
+            let about = About::of(&**object);
+            let object = Arc::clone(object);
             self.spawn(kind, uid, about, RETRY_INTERVAL.0, Box::new(move |context| work(context, &object)));
         }
     }
@@ -93,8 +95,9 @@ impl Tasks {
     }
 
     fn spawn(&self, kind: &'static str, uid: String, about: About, pause: Duration, work: Work) {
-        let (context, turns, planner) =
-            (Arc::clone(&self.context), Arc::clone(&self.turns), std::thread::current());
+        let context = Arc::clone(&self.context);
+        let turns = Arc::clone(&self.turns);
+        let planner = std::thread::current();
         std::thread::spawn(move || {
             let failure = work(&context).err().filter(|why| !is_overtaken(why));
             match failure.as_ref().map(|why| (why, why.downcast_ref())) {

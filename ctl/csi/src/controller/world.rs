@@ -94,7 +94,8 @@ impl World {
         follow(kube, &world, |it| &mut it.volumes, |_| true);
         follow(kube, &world, |it| &mut it.contents, |it| it.spec.driver == DRIVER);
         follow(kube, &world, |it| &mut it.requests, |it| it.spec.signer_name == SIGNER);
-        let (shared, planner) = (Arc::clone(&world), std::thread::current());
+        let shared = Arc::clone(&world);
+        let planner = std::thread::current();
         std::thread::spawn(move || {
             loop {
                 let mut changes = storage.changes().ok();
@@ -148,7 +149,8 @@ fn follow<T: Object>(
     cache: fn(&mut World) -> &mut Cache<T>,
     is_wanted: fn(&T) -> bool,
 ) {
-    let (world, planner) = (Arc::clone(world), std::thread::current());
+    let world = Arc::clone(world);
+    let planner = std::thread::current();
     let tell = move |event| {
         if cache(&mut lock(&world)).take(event, is_wanted) {
             planner.unpark();

@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn only_the_newest_stamped_request_of_the_right_account_counts() {
         let request = |(name, account, machine, answers): (&str, &str, Option<&str>, usize)| {
-            let (user, extra) =
-                (format!("system:serviceaccount:{account}"), json!({MACHINE: Vec::from_iter(machine)}));
+            let user = format!("system:serviceaccount:{account}");
+            let extra = json!({MACHINE: Vec::from_iter(machine)});
             let all = json!({
                 "metadata": {"name": name, "creationTimestamp": name},
                 "spec": {"signerName": SIGNER, "username": user, "extra": extra},

@@ -26,7 +26,8 @@ impl About {
         if T::KIND.name == Machine::KIND.name {
             return Self::machine(object.name());
         }
-        let (meta, kind) = (object.meta(), T::KIND);
+        let meta = object.meta();
+        let kind = T::KIND;
         Self(json!({
             "apiVersion": kind.api_version(), "kind": kind.name,
             "namespace": meta.namespace, "name": meta.name, "uid": meta.uid,

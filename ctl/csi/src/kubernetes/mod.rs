@@ -61,7 +61,8 @@ impl Kube {
     pub(crate) fn new() -> Result<Self> {
         let _inside = RUNTIME.enter();
         let mut config = kube::Config::incluster().context("this command runs only in a pod of the chart")?;
-        (config.connect_timeout, config.default_retry) = (Some(ANSWER_TIMEOUT / 4), false);
+        config.connect_timeout = Some(ANSWER_TIMEOUT / 4);
+        config.default_retry = false;
         Ok(Self { namespace: config.default_namespace.clone(), client: config.try_into()? })
     }
 
@@ -151,7 +152,9 @@ impl Kube {
     /// Tells of all objects of a kind, and then of their changes, in the background. After any error it begins with
     /// `Init` again, because a restored etcd would never reach the version that the watch waits for.
     pub(crate) fn watch(&self, kind: Kind, mut tell: Box<dyn FnMut(Event<DynamicObject>) + Send>) {
-        let (group, plural, api_version) = (kind.group.into(), kind.plural.into(), kind.api_version());
+        let group = kind.group.into();
+        let plural = kind.plural.into();
+        let api_version = kind.api_version();
         let resource =
             ApiResource { group, version: "v1".into(), api_version, kind: kind.name.into(), plural };
         let api = Api::<DynamicObject>::all_with(self.client.clone(), &resource);

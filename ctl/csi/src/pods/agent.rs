@@ -31,9 +31,12 @@ const NO_NBD: &str = "the kernel module nbd cannot be loaded, so no pod here can
                       the kernel's extra modules, and run `modprobe nbd` on the machine";
 
 pub(crate) fn run(here: &Here, kubelet_dir: &Path) -> Result<()> {
-    let (interrupt, folder) = (Interrupt::install()?, Path::new(HOST_DIR));
+    let interrupt = Interrupt::install()?;
+    let folder = Path::new(HOST_DIR);
     let stager = Stager::new(names::host(&here.machine), folder, true)?;
-    let (checking, enrolling, (lose, lost)) = (here.clone(), here.clone(), mpsc::sync_channel(0));
+    let checking = here.clone();
+    let enrolling = here.clone();
+    let (lose, lost) = mpsc::sync_channel(0);
     spawn(move || checking.insist("NoNbd", || blkrepl_device::check_kernel().map_err(|_| anyhow!(NO_NBD))));
     spawn(move || {
         // Each start brings the present authority and nodes.
@@ -87,7 +90,8 @@ fn offer(here: &Here, services: Services, socket: &Path, kubelet_dir: &Path) -> 
 }
 
 fn enrol(here: &Here) -> Result<()> {
-    let (folder, begun) = (Path::new(HOST_DIR), Instant::now());
+    let folder = Path::new(HOST_DIR);
+    let begun = Instant::now();
     let request = here.kube.ask_admission(AGENT, &admission::key(&folder.join(CLIENT_KEY))?, false)?;
     loop {
         pause(begun.elapsed());

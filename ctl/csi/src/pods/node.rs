@@ -66,8 +66,8 @@ pub(crate) fn run(here: &Here, options: &NodeOptions) -> Result<()> {
 
 /// Returns the feature level that a new config is to hold. A machine with a node needs no API server.
 fn set_up(here: &Here, address: IpAddr) -> Result<u32> {
-    let (rejoins, mut level) =
-        (|| here.object().filter(|it| it.annotation(REJOIN).is_some()), Level::NEWEST.into());
+    let rejoins = || here.object().filter(|it| it.annotation(REJOIN).is_some());
+    let mut level = Level::NEWEST.into();
     let listen = format!("--listen={address}");
     let blkrepl = |args: &[&str]| {
         let mut command = tool::tied("blkrepl");
@@ -110,7 +110,8 @@ fn set_up(here: &Here, address: IpAddr) -> Result<u32> {
 fn apply(here: &Here, key: &Key) -> Result<Option<Invitation>> {
     let has_node = file(CONFIG).exists();
     let is_empty = !has_node && !Path::new(HOST_DIR).join(CLIENT_CERT).exists();
-    let (request, begun) = (here.kube.ask_admission(NODE, key, is_empty)?, Instant::now());
+    let request = here.kube.ask_admission(NODE, key, is_empty)?;
+    let begun = Instant::now();
     loop {
         if let Some(invitation) = here.kube.admission(&request)? {
             return Ok(Some(invitation));
@@ -131,7 +132,8 @@ fn apply(here: &Here, key: &Key) -> Result<Option<Invitation>> {
 
 /// Succeeds on one machine at most, and only if all storage machines are empty.
 fn claim_founding(here: &Here, key: &Key) -> Result<()> {
-    let (kube, own) = (&here.kube, key.fingerprint().to_string());
+    let kube = &here.kube;
+    let own = key.fingerprint().to_string();
     if let Some(founder) = kube.get::<ConfigMap>(&kube.namespace, FOUNDER)? {
         ensure!(
             founder.data.get("key") == Some(&own),

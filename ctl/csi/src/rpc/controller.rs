@@ -91,7 +91,8 @@ fn create(storage: &Storage, it: &CreateVolumeRequest) -> Result<VolumeEntry> {
         Some((Some(Text { id }), _)) => Some(Source::Snapshot(id)),
         Some((_, Some(Text { id }))) => Some(Source::Volume(id)),
     };
-    let (name, size) = (names::safe(&it.name), size(it.capacity_range.as_ref())?);
+    let name = names::safe(&it.name);
+    let size = size(it.capacity_range.as_ref())?;
     let new = NewVolume { name, size, content, parameters, source, near: None, labels: [].into() };
     let made = within(CLONE_TIMEOUT, || match storage.create(&new) {
         Err(pending @ Fault(Code::Aborted, _)) => Err(pending),
@@ -168,7 +169,8 @@ fn entries(storage: &Storage, volumes: &[VolumeBrief]) -> Result<Vec<VolumeEntry
 
 /// Cuts `all` down to the page that is asked for, and returns the token of the next one.
 fn page<T>(asked: &ListRequest, all: &mut Vec<T>, id: fn(&T) -> String) -> Result<String> {
-    let (token, most) = (&asked.starting_token, usize::try_from(asked.max_entries).map_err(Fault::invalid)?);
+    let token = &asked.starting_token;
+    let most = usize::try_from(asked.max_entries).map_err(Fault::invalid)?;
     require!(
         token.is_empty() || token.starts_with(AFTER),
         Aborted,
@@ -185,7 +187,8 @@ fn page<T>(asked: &ListRequest, all: &mut Vec<T>, id: fn(&T) -> String) -> Resul
 }
 
 fn snapshot(storage: &Storage, it: &CreateSnapshotRequest) -> Result<SnapshotEntry> {
-    let (volume, name) = (given(&it.source_volume_id, "volume")?, names::safe(&it.name));
+    let volume = given(&it.source_volume_id, "volume")?;
+    let name = names::safe(&it.name);
     for key in it.parameters.keys() {
         require!(
             key.starts_with("csi.storage.k8s.io/"),

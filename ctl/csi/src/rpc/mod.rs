@@ -49,12 +49,14 @@ impl Services {
         if fs::symlink_metadata(socket).is_ok_and(|old| old.file_type().is_socket()) {
             fs::remove_file(socket)?;
         }
-        let (_inside, services) = (RUNTIME.enter(), Arc::new(self));
+        let _inside = RUNTIME.enter();
+        let services = Arc::new(self);
         let listener = tokio::net::UnixListener::bind(socket)
             .with_context(|| format!("cannot listen on {}", socket.display()))?;
         fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
         let route = service_fn(move |request: http::Request<tonic::body::Body>| {
-            let (services, path) = (Arc::clone(&services), request.uri().path().to_owned());
+            let services = Arc::clone(&services);
+            let path = request.uri().path().to_owned();
             let call = service_fn(move |request| Arc::clone(&services).call(path.clone(), request));
             async move { Ok::<_, Infallible>(tonic::server::Grpc::new(Undecoded).unary(call, request).await) }
         });

@@ -95,7 +95,8 @@ impl Device {
 
     /// Runs one keeper to its end. False if the device needs none any more.
     fn keep(&self) -> io::Result<bool> {
-        let (mut keeper, mapping) = (lock(&self.keeper), self.mapping());
+        let mut keeper = lock(&self.keeper);
+        let mapping = self.mapping();
         if mapping.has_ended || mapping.path.is_some() && mapping.connection().is_none() {
             return self.note(|it| it.has_ended = true).map(|()| false);
         }
@@ -114,7 +115,8 @@ impl Device {
 
     /// Restarts the keeper if it lacks one of these options. Its first nodes may all have been replaced.
     pub(super) fn add_options(&self, options: &[String]) -> io::Result<()> {
-        let (mut keeper, old) = (lock(&self.keeper), self.mapping());
+        let mut keeper = lock(&self.keeper);
+        let old = self.mapping();
         let new = Vec::from_iter(options.iter().filter(|it| !old.options.contains(it)).cloned());
         if new.is_empty() || old.has_ended {
             return Ok(());
@@ -130,7 +132,8 @@ impl Device {
 
     /// Removes the device. With `force`, its users get errors, and unwritten data is lost.
     pub(super) fn end(&self, force: bool) -> Result<()> {
-        let (mut keeper, mapping) = (lock(&self.keeper), self.mapping());
+        let mut keeper = lock(&self.keeper);
+        let mapping = self.mapping();
         if mapping.has_ended {
             return Ok(());
         }

@@ -26,7 +26,9 @@ impl Stager {
     /// Sends heartbeats and ends stale devices, on threads of their own. Calls `is_lost` now and then while no node
     /// takes the heartbeats.
     pub(crate) fn stay_in_touch(self: &Arc<Self>, is_lost: impl Fn() + Send + 'static) {
-        let (beating, sweeping, mut heard) = (Arc::clone(self), Arc::clone(self), Instant::now());
+        let beating = Arc::clone(self);
+        let sweeping = Arc::clone(self);
+        let mut heard = Instant::now();
         spawn(move || {
             loop {
                 // A host that returns sweeps first, so its heartbeat says that it is ready for pods.
@@ -65,7 +67,8 @@ impl Stager {
 
     /// Ends a device only on the word of a quorum.
     fn sweep(&self) -> Result<()> {
-        let (devices, granted) = (self.live_devices(), self.storage.volumes()?);
+        let devices = self.live_devices();
+        let granted = self.storage.volumes()?;
         for (mapping, device) in devices.iter().map(|device| (device.mapping(), device)) {
             if granted.iter().all(|it| it.id != mapping.id)
                 || mapping.connection().is_some_and(|it| it.outdated)

@@ -147,7 +147,9 @@ impl Stager {
         ];
         options.extend(flags.into_iter().filter(|flag| flag.0).map(|flag| flag.1.into()));
         options.extend(volume.labels.get(VIA_LABEL).map(|via| format!("--via={via}")));
-        let (id, name, usage) = (volume.id.clone(), volume.name.clone(), usage.clone());
+        let id = volume.id.clone();
+        let name = volume.name.clone();
+        let usage = usage.clone();
         let device = Device::start(Mapping {
             id,
             name,
@@ -164,7 +166,8 @@ impl Stager {
 
     fn prepare(&self, id: &str, device: &Path, at: &Path, usage: &Usage) -> Result<()> {
         // Read the record only now. If another host writes after this, the device is locked out.
-        let (volume, is_raw) = (self.storage.volume(id)?, usage.content == Content::Block);
+        let volume = self.storage.volume(id)?;
+        let is_raw = usage.content == Content::Block;
         let writers = writers(&volume).len();
         require!(
             is_raw || writers < 2,
@@ -252,14 +255,15 @@ impl Stager {
     /// Waits until the device has `bytes`, and lets the file system fill it.
     pub(crate) fn expand(&self, id: &str, path: &Path, bytes: u64) -> Result<u64> {
         // A kubelet may name the path of a pod that has ended.
-        let (device, has) =
-            (self.at(id, (!self.follows_pods).then_some(path))?, self.storage.volume(id)?.size);
+        let device = self.at(id, (!self.follows_pods).then_some(path))?;
+        let has = self.storage.volume(id)?.size;
         require!(
             bytes <= has,
             OutOfRange,
             "the volume has {has} bytes; expand it through the controller first"
         );
-        let (node, mapping) = (device.path()?, device.mapping());
+        let node = device.path()?;
+        let mapping = device.mapping();
         within(CHANGE_TIMEOUT, || {
             require!(
                 !mapping.connection().is_some_and(|it| it.outgrown),

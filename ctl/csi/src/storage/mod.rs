@@ -90,12 +90,15 @@ impl Storage {
 
     /// Never takes a volume from another host.
     pub(crate) fn grant(&self, volume: &VolumeBrief, how: Grant, host: &str) -> Result<()> {
-        let (mut request, host) =
-            (VolumeGrant { volume: volume.name.clone(), ..Default::default() }, Some(host.into()));
+        let mut request = VolumeGrant { volume: volume.name.clone(), ..Default::default() };
+        let host = Some(host.into());
         match how {
             Grant::Write => request.to = host,
             Grant::Also => request.also = host,
-            Grant::Read => (request.to, request.read_only) = (host, true),
+            Grant::Read => {
+                request.to = host;
+                request.read_only = true;
+            }
             Grant::Release => request.release = host,
         }
         self.change(request)

@@ -75,8 +75,9 @@ impl Storage {
     }
 
     fn request(&self, new: &NewVolume) -> Result<VolumeCreate> {
-        let (mut request, mut labels, mut least) =
-            (of_parameters(new), new.labels.clone(), new.content.bytes_min());
+        let mut request = of_parameters(new);
+        let mut labels = new.labels.clone();
+        let mut least = new.content.bytes_min();
         labels.insert(CONTENT_LABEL.into(), word(new.content));
         if !new.parameters.via.is_nbd() {
             labels.insert(VIA_LABEL.into(), new.parameters.via.to_string());
@@ -86,7 +87,8 @@ impl Storage {
                 Source::Volume(id) => (id, (self.volume(id)?, None)),
                 Source::Snapshot(id) => (id, self.snapshot(id).map(|it| (it.volume, Some(it.point)))?),
             };
-            let (has, wanted) = (volume.labels.get(CONTENT_LABEL), word(new.content));
+            let has = volume.labels.get(CONTENT_LABEL);
+            let wanted = word(new.content);
             if let Some(has) = has.filter(|has| ![*has, &wanted].contains(&&word(Content::Block))) {
                 require!(
                     *has == wanted,
@@ -105,7 +107,9 @@ impl Storage {
         request.spec.restore_after_s.get_or_insert(RESTORE_AFTER_S);
         request.spec.follow_writer = Some(true);
         request.spec.labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
-        let (size, near, blank) = (new.size.choose(least)?, new.near.clone(), new.source.is_none());
+        let size = new.size.choose(least)?;
+        let near = new.near.clone();
+        let blank = new.source.is_none();
         check_fits(&nodes, size)?;
         Ok(VolumeCreate { size, near, blank, if_missing: true, ..request })
     }
@@ -159,7 +163,8 @@ fn check_fits(nodes: &[NodeView], size: u64) -> Result<()> {
 fn of_parameters(new: &NewVolume) -> VolumeCreate {
     let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _, via: _ } =
         new.parameters;
-    let (volume, spec) = (new.name.clone(), VolumeSpec { restore_after_s, ..VolumeSpec::default() });
+    let volume = new.name.clone();
+    let spec = VolumeSpec { restore_after_s, ..VolumeSpec::default() };
     VolumeCreate {
         volume,
         copies,

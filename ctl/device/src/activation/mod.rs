@@ -142,13 +142,15 @@ fn set_follow_writer(admin: &Admin, volume: &VolumeView, is_on: bool) -> Result<
 
 /// Returns the volume as it was before, unless the disk was active already.
 fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -> Result<Option<VolumeView>> {
-    let (slot, is_snapshot) = (Slot::lock(export, purpose.deadline)?, export.contains('@'));
+    let slot = Slot::lock(export, purpose.deadline)?;
+    let is_snapshot = export.contains('@');
     ensure!(
         !is_mapped_otherwise(export),
         in_use(format!("{export} is mapped here without an activation; unmap it first"))
     );
     let (me, volume) = served(admin, export, purpose.deadline)?;
-    let (id, only_reads) = (identity(admin, export, &volume)?, *only_reads || is_snapshot);
+    let id = identity(admin, export, &volume)?;
+    let only_reads = *only_reads || is_snapshot;
     let mut via = purpose.via;
     match slot.record() {
         Some(old) if slot.is_stale(&old, &id, &volume, &me) => slot.fence()?,
@@ -172,8 +174,10 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         }
         _ => {}
     }
-    let (old, config) = (slot.record(), admin.ask(&ConfigFile {})?);
-    let (is_new, is_open) = (old.is_none(), slot.user().is_some());
+    let old = slot.record();
+    let config = admin.ask(&ConfigFile {})?;
+    let is_new = old.is_none();
+    let is_open = slot.user().is_some();
     let mut record = old.unwrap_or(Record {
         id,
         only_reads,
@@ -209,7 +213,8 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
 /// # Errors
 /// There is no such volume, or the deadline passes.
 pub fn served(admin: &Admin, export: &str, deadline: Instant) -> Result<(String, VolumeView), Refusal> {
-    let (stall_timeout, mut copied) = (deadline.saturating_duration_since(Instant::now()), None);
+    let stall_timeout = deadline.saturating_duration_since(Instant::now());
+    let mut copied = None;
     loop {
         let (me, volume) = retry_until(Instant::now() + stall_timeout, || {
             let (me, volume) = look(admin, export)?;
@@ -236,7 +241,8 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
     let grants = volume.grants.clone().unwrap_or_default();
     let is_in_the_way =
         |host: &&str| *host != me && (!only_reads || grants.of(host) == Some(Access::ReadWrite));
-    let (others, mut source) = (Vec::from_iter(grants.hosts().filter(is_in_the_way)), None);
+    let others = Vec::from_iter(grants.hosts().filter(is_in_the_way));
+    let mut source = None;
     for host in &others {
         let incoming = purpose
             .incoming
@@ -317,7 +323,8 @@ fn node_dir(admin: &Admin) -> Result<PathBuf, Refusal> {
 /// # Errors
 /// An activation is under way, or there is no quorum.
 pub fn tidy(admin: &Admin, name: &str) -> Result<()> {
-    let (slot, marks) = (Slot::lock(name, Instant::now())?, marks(admin)?);
+    let slot = Slot::lock(name, Instant::now())?;
+    let marks = marks(admin)?;
     match look(admin, name) {
         _ if slot.record().is_some() => {}
         Ok((_, volume)) if marks.id(name).as_ref() == Some(&volume.id) && !is_mapped_otherwise(name) => {

@@ -224,7 +224,8 @@ impl Slot {
             Err(why) if !why.to_string().contains("is not mapped") => Err(why),
             _ => Ok(()),
         };
-        let (was_mapped, watcher) = (self.device().is_some(), private(&self.dir.join(WATCHER))?);
+        let was_mapped = self.device().is_some();
+        let watcher = private(&self.dir.join(WATCHER))?;
         let ending = self.hold()?;
         if was_mapped {
             unmap(flags)?;

@@ -72,7 +72,8 @@ impl Kept {
 
     /// Makes the files again that the slot has lost.
     fn restore(&mut self) -> Result<()> {
-        let (slot, lock) = (&self.slot, self.lock.metadata()?);
+        let slot = &self.slot;
+        let lock = self.lock.metadata()?;
         // Until the keeper of a ublk device has its files back, the slot would count as unmapped.
         if !slot.is_mapped_as(self.device.as_deref()) {
             return Ok(());
@@ -95,7 +96,8 @@ impl Kept {
 }
 
 fn run_keeper(kept: &mut Kept) -> io::Result<()> {
-    let (slot, record) = (Slot::at(&kept.slot.export), &kept.record);
+    let slot = Slot::at(&kept.slot.export);
+    let record = &kept.record;
     let mut options =
         vec!["--block-size=512".to_owned(), "--config".into(), record.config.display().to_string()];
     options.extend((record.only_reads && !slot.export.contains('@')).then(|| "--read-only".into()));
@@ -149,7 +151,8 @@ fn fence_if_stale(admin: &Admin, slot: &Slot) -> Result<()> {
 /// # Errors
 /// The device is still in use.
 pub fn stop_guests(export: &str) -> Result<()> {
-    let (slot, begun) = (Slot::at(export), Instant::now());
+    let slot = Slot::at(export);
+    let begun = Instant::now();
     let Some(record) = slot.record().filter(|_| shutdown::is_under_way()) else { return Ok(()) };
     let mut asked = None::<Instant>;
     while !record.domains.is_empty() && slot.user().is_some() && begun.elapsed() < GUEST_TIMEOUT {

@@ -471,7 +471,10 @@ fn a_device_uses_the_fallback_address_only_while_the_preferred_one_is_dead() {
     // The second fake node plays the first one at its fallback address, which only the answers name.
     let fallback = cluster.targets.remove(1).to_string();
     for node in &cluster.nodes {
-        node.with(|says| (says.serves, says.fallback) = (true, Some(fallback.clone())));
+        node.with(|says| {
+            says.serves = true;
+            says.fallback = Some(fallback.clone());
+        });
     }
     let preferred = cluster.servers.remove(0);
     with_keeper(&cluster, |state, _| {
@@ -606,7 +609,10 @@ fn requests_to_a_snapshot_fail_when_it_is_gone_or_its_name_is_taken_by_another()
 #[test]
 fn a_node_that_does_not_know_the_volume_cannot_say_that_a_snapshot_is_gone() {
     let cluster = Cluster::new(1);
-    cluster.nodes[0].with(|says| (says.lacks, says.primary) = (true, None));
+    cluster.nodes[0].with(|says| {
+        says.lacks = true;
+        says.primary = None;
+    });
     let mut locator = Locator::new("vol0@mon", 1, cluster.targets.clone());
     let mut answers = std::iter::repeat_with(|| locator.find().unwrap_err());
     let refusals = answers.find(|refusals| super::explain(refusals).contains("no such export")).unwrap();
@@ -659,7 +665,10 @@ fn a_keeper_that_takes_a_device_over_knows_its_tenure_from_the_kernel() {
 fn a_keeper_that_may_ask_another_cluster_says_so_before_it_advises_force() {
     for (lineage, tenure) in [(LINEAGE + 1, 4), (LINEAGE, 1)] {
         let cluster = Cluster::new(1);
-        cluster.nodes[0].with(|says| (says.lineage, says.tenure) = (lineage, Some(tenure)));
+        cluster.nodes[0].with(|says| {
+            says.lineage = lineage;
+            says.tenure = Some(tenure);
+        });
         for earlier_primary in [Some("127.0.0.1:1"), None] {
             let given =
                 KeeperSetup { taken_over: true, earlier_primary, tenure: Some(4), ..Default::default() };
@@ -690,7 +699,10 @@ fn a_tenure_is_recorded_before_the_device_can_write_in_it() {
 fn a_new_device_bears_the_tenure_that_its_primary_tells() {
     let cluster = Cluster::new(1);
     for (tenure, connections) in [(None, 1), (Some(9), 2)] {
-        cluster.nodes[0].with(|says| (says.tenure, says.served) = (tenure, 0));
+        cluster.nodes[0].with(|says| {
+            says.tenure = tenure;
+            says.served = 0;
+        });
         let attached =
             crate::map::attach("vol0", &cluster.targets, &Default::default(), &Interrupt::default()).unwrap();
         let (session, _, found) = attached.expect("nobody interrupts it");

@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn a_keeper_with_another_run_directory_is_a_second_one_as_well() {
-        let (here, container) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let here = tempfile::tempdir().unwrap();
+        let container = tempfile::tempdir().unwrap();
         // No other run of this test uses that name.
         let volume = format!("shared-{}", std::process::id());
         let held = announce(here.path(), &volume).unwrap();

@@ -88,7 +88,8 @@ impl UblkDevice {
             stray::set_aside(&DeviceId::ublk(info.index).node())?;
             Entry::of(info.index).create(&identity.to_string(), info.mark)?;
             let mut device = Self::take_over(control, info.index, identity.clone(), only_relays)?;
-            let (holder, (file, listener)) = (device.start_thread()?, device.open_queue()?);
+            let holder = device.start_thread()?;
+            let (file, listener) = device.open_queue()?;
             holder.order(Order::Adopt, &[file.as_fd(), listener.as_fd()])??;
             device
                 .control
@@ -105,7 +106,9 @@ impl UblkDevice {
         identity: DeviceIdentity,
         only_relays: bool,
     ) -> io::Result<Self> {
-        let (id, entry, can_grow) = (DeviceId::ublk(index), Entry::of(index), control.info(index)?.can_grow);
+        let id = DeviceId::ublk(index);
+        let entry = Entry::of(index);
+        let can_grow = control.info(index)?.can_grow;
         let stamp = stamp(index)?;
         entry.save_command();
         Ok(Self {
@@ -163,7 +166,9 @@ impl UblkDevice {
 
     /// Gives the queue to `holder`, after the end of the last one.
     fn recover(&mut self, holder: &Holder) -> io::Result<()> {
-        let (index, begun, mut margin) = (self.id.index, Instant::now(), QUIESCE_MARGIN);
+        let index = self.id.index;
+        let begun = Instant::now();
+        let mut margin = QUIESCE_MARGIN;
         let (file, listener) = loop {
             match self.start_recovery(&mut margin).and_then(|()| self.open_queue()) {
                 Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
@@ -192,7 +197,8 @@ impl UblkDevice {
     }
 
     fn connect(&mut self, connection: &OwnedFd) -> io::Result<(Holder, Route)> {
-        let (index, fds) = (self.id.index, [connection.as_fd()]);
+        let index = self.id.index;
+        let fds = [connection.as_fd()];
         let primary = if self.only_relays { None } else { Holder::behind(connection, index)? };
         if let Some(primary) = primary {
             self.thread = None;

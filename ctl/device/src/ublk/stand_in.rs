@@ -22,9 +22,11 @@ const QUESTION_PACE: Pace = Pace { factor: 20, min: Duration::from_secs(4), max:
 /// # Errors
 /// No keeper can be started.
 pub fn keep_at_shutdown(name: &str) -> Result<()> {
-    let (id, begun) = (device::parse_node(&format!("/dev/{name}"))?, Instant::now());
+    let id = device::parse_node(&format!("/dev/{name}"))?;
+    let begun = Instant::now();
     let Some(identity) = device::identity(id)?.filter(|_| shutdown::is_under_way()) else { return Ok(()) };
-    let (unit, mut keeper) = (format!("blkrepl-unmap@{name}.service"), None::<Child>);
+    let unit = format!("blkrepl-unmap@{name}.service");
+    let mut keeper = None::<Child>;
     let has_stopped = || {
         shutdown::ask("systemctl", &["is-active", &unit])
             .is_some_and(|it| matches!(it.trim(), "inactive" | "failed"))

@@ -123,7 +123,8 @@ fn undo_on(memory: &RecordFile, kept: &SavedMetadata, data: &Path) -> Result<(),
         None if matches!(there_again(kept, data), Ok(Some(_))) => {}
         // Keep the record: the disk may be reachable under another path.
         None => {
-            let (device, memory) = (device.display(), memory.path().display());
+            let device = device.display();
+            let memory = memory.path().display();
             return Err(FilesError::Drbd(format!(
                 "{device} is missing, or not as it was when it was taken from DRBD, whose metadata is kept in \
                  {memory}. Connect that disk; if it is not needed, remove {memory}"
@@ -294,7 +295,8 @@ pub fn give_back(
             .as_ref()
             .and_then(|record| returning(record, data, size))
             .map(|(kept, old)| {
-                let (device, new) = (kept.device(data), old.made_equal(parting.generation, size));
+                let device = kept.device(data);
+                let new = old.made_equal(parting.generation, size);
                 // Write the superblock last: its magic number lets DRBD attach the disk.
                 disk::clear_bitmap(device, kept.at, &new, size)
                     .and_then(|()| disk::put(device, kept.at, &new))
@@ -327,7 +329,8 @@ mod tests {
     /// Creates a file that stands in for a disk with internal DRBD metadata. Also returns that metadata, because [`of`]
     /// searches only block devices.
     fn disk(dir: &Path) -> (PathBuf, DiskMetadata) {
-        let (device, superblock) = (dir.join("disk"), used(8, 0x21, 0x10, 0));
+        let device = dir.join("disk");
+        let superblock = used(8, 0x21, 0x10, 0);
         let file = File::create(&device).unwrap();
         file.set_len(LEN).unwrap();
         file.write_all_at(superblock.bytes(), AT).unwrap();

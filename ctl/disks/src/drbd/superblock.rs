@@ -145,7 +145,8 @@ impl DrbdSuperblock {
         if !(1..PEERS as u64).contains(&self.peers()) {
             return Err(Damaged("a wrong number of peers"));
         }
-        let (log, bitmap) = (self.i32(LOG_AT), self.i32(BITMAP_AT));
+        let log = self.i32(LOG_AT);
+        let bitmap = self.i32(BITMAP_AT);
         let in_order = match log {
             ..0 => bitmap < log,
             // External metadata: the activity log and the bitmap follow the superblock.
@@ -188,7 +189,8 @@ impl DrbdSuperblock {
 
     /// The bitmap's byte offset on the device and the bytes reserved for it, given the superblock's offset `at`.
     pub fn bitmap(&self, at: u64) -> Option<(u64, u64)> {
-        let (log, bitmap) = (self.i32(LOG_AT), self.i32(BITMAP_AT));
+        let log = self.i32(LOG_AT);
+        let bitmap = self.i32(BITMAP_AT);
         let end = if log < 0 { log } else { i64::from(self.u32(SECTORS)) };
         let start = at.checked_add_signed(bitmap * SECTOR.cast_signed())?;
         Some((start, (end - bitmap).unsigned_abs() * SECTOR))
@@ -420,7 +422,8 @@ pub(crate) mod tests {
     fn the_side_that_went_on_alone_is_newer() {
         for version in [8, 9] {
             let side = |current, left_behind, earlier| used(version, current, left_behind, earlier).side();
-            let (old, new) = (side(0x10, 0, 0x8), side(0x21, 0x10, 0x8));
+            let old = side(0x10, 0, 0x8);
+            let new = side(0x21, 0x10, 0x8);
             assert_eq!(old.relation_of(&side(0x11, 0, 0)), Relation::Equal, "one of them was primary");
             assert_eq!((new.relation_of(&old), old.relation_of(&new)), (Relation::Older, Relation::Newer));
             let much_newer = side(0x40, 0x30, 0x10);
@@ -435,9 +438,11 @@ pub(crate) mod tests {
     #[test]
     fn sides_that_are_given_back_are_equal_and_newer_than_all_that_were() {
         for version in [8, 9] {
-            let (old, new) = (used(version, 0x10, 0, 0x8), used(version, 0x21, 0x10, 0x8));
+            let old = used(version, 0x10, 0, 0x8);
+            let new = used(version, 0x21, 0x10, 0x8);
             let back = |side: &DrbdSuperblock| side.made_equal(0x101, 32 << 20);
-            let (a, b) = (back(&old).side(), back(&new).side());
+            let a = back(&old).side();
+            let b = back(&new).side();
             assert_eq!((a.relation_of(&b), a.current), (Relation::Equal, Some(0x100)));
             assert_eq!((a.left_behind.len(), a.consistent, a.up_to_date, a.crashed), (0, true, true, false));
             assert_eq!(b.relation_of(&new.side()), Relation::Older);

@@ -68,7 +68,8 @@ impl OpenReplica {
         notes: Vec<String>,
         nature: DiskProperties,
     ) -> Self {
-        let (file, boot) = (place.write_count.clone(), wanted.me.incarnation.boot);
+        let file = place.write_count.clone();
+        let boot = wanted.me.incarnation.boot;
         let write_count = Arc::new(WriteCount::new(file, wanted.view.volume, boot, volume.files.writes()));
         Self { name: place.name.clone(), volume, write_count, notes, nature }
     }
@@ -126,9 +127,11 @@ fn open(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, blkre
     let known = NodeKnowledge { others, written };
     let volume = blkrepl_storage::open_knowing(&place.paths, &expected, &known, LOCK_WAIT_DEFAULT)?;
     // Only a changed disk path gets a note here. The core reports anomalies of the metadata itself, as events.
-    let (config, data) = (&place.paths.data, volume.files.data_path());
+    let config = &place.paths.data;
+    let data = volume.files.data_path();
     let moved = (config != data).then(|| {
-        let (config, data) = (config.display(), data.display());
+        let config = config.display();
+        let data = data.display();
         format!("the disk of this replica is {data} now; {config}, which node.toml names, is another disk")
     });
     let nature = DiskProperties::of(data);
@@ -172,7 +175,8 @@ fn keep_drbd_off(
     wanted: &ReplicaContext<'_>,
     claimed: bool,
 ) -> Result<OpenReplica, FilesError> {
-    let (volume, size) = (wanted.view.volume, wanted.view.geometry.size());
+    let volume = wanted.view.volume;
+    let size = wanted.view.geometry.size();
     match drbd::keep_off(&place.drbd, volume, opened.volume.files.data_path(), size, claimed) {
         Ok(note) => {
             opened.notes.extend(note);

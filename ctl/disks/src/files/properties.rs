@@ -23,7 +23,8 @@ impl DiskProperties {
 fn is_rotational(data: &Path) -> bool {
     let Ok(meta) = std::fs::metadata(data) else { return false };
     let device = if meta.file_type().is_block_device() { meta.rdev() } else { meta.dev() };
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     ["queue", "../queue"].iter().any(|queue| {
         let path = format!("/sys/dev/block/{major}:{minor}/{queue}/rotational");
         std::fs::read_to_string(path).is_ok_and(|text| text.trim() == "1")

@@ -46,7 +46,8 @@ pub(crate) fn is_store(path: &Path) -> bool {
 fn identity_at(path: &Path) -> Option<DataIdentity> {
     // Opening anything else, such as a pipe, might block.
     let mut file = (path.is_file() || is_block_device(path)).then(|| File::open(path).ok())??;
-    let (mut magic, mut identity) = ([0; STORE_MAGIC.len()], DataIdentity::default());
+    let mut magic = [0; STORE_MAGIC.len()];
+    let mut identity = DataIdentity::default();
     file.read_exact(&mut magic).and_then(|()| file.read_exact(&mut identity.0)).ok()?;
     (magic == STORE_MAGIC).then_some(identity)
 }

@@ -49,7 +49,9 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         let look = || fs::metadata(dir).ok().map(|found| found.dev());
         *devices.borrow_mut().entry(dir.as_os_str().to_owned()).or_insert_with(look)
     };
-    let (mut taken, mut promised, mut dirs) = (BTreeMap::new(), BTreeMap::new(), vec![home]);
+    let mut taken = BTreeMap::new();
+    let mut promised = BTreeMap::new();
+    let mut dirs = vec![home];
     for Occupant { size, path, .. } in replicas {
         let found = fs::metadata(path).ok();
         if found.as_ref().is_some_and(|found| found.file_type().is_block_device()) {
@@ -82,7 +84,8 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         storage.push(view(Some(name), backing, room));
     }
     for dir in dirs {
-        let (device, dir) = (device_of(dir), dir.to_string_lossy());
+        let device = device_of(dir);
+        let dir = dir.to_string_lossy();
         if !shown.contains(&device) {
             shown.push(device);
             storage.push(view(None, &Backing::Dir(dir.to_string()), of_dir(&dir)));

@@ -91,7 +91,8 @@ impl LogicalVolume {
 
 /// Runs a command of LVM, and returns its output.
 pub(super) fn run(args: &[&str]) -> Result<String, FilesError> {
-    let (mapped, mut settings) = (mapped_devices(), FIXED.to_owned());
+    let mapped = mapped_devices();
+    let mut settings = FIXED.to_owned();
     if !mapped.is_empty() {
         settings += &filter(&mapped, &ask(&[&["lvmconfig", "--typeconfig", "full"][..], &FILTERS].concat())?);
     }

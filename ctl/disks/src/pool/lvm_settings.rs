@@ -54,8 +54,9 @@ mod tests {
 
     #[test]
     fn the_administrators_filters_stay_in_force() {
-        let (ours, all, own) =
-            ("\"r#^/dev/(nbd0|dm-3|blkrepl/.*)$#\"", r#"["a|.*|"]"#, r#"["r|sd[ab]|","a|.*|"]"#);
+        let ours = "\"r#^/dev/(nbd0|dm-3|blkrepl/.*)$#\"";
+        let all = r#"["a|.*|"]"#;
+        let own = r#"["r|sd[ab]|","a|.*|"]"#;
         for (first, second, expected) in [
             (all, all, format!("filter=[{ours}]")),
             (all, own, format!("filter=[{ours}]")),

@@ -137,7 +137,8 @@ impl SitedReplica {
 
     /// Inspects the site for a new replica, and changes nothing.
     pub fn examine(&self, place: &Place, new: &NewVolume, neighbours: &Neighbours) -> Inspection {
-        let (others, data) = (new.replicas.len().saturating_sub(1), self.path());
+        let others = new.replicas.len().saturating_sub(1);
+        let data = self.path();
         let mut findings = inspect::examine_with(place, &new.geometry, others, neighbours, |findings| {
             match self.site.backing() {
                 Some(Backing::Lvm { group, thin }) => {
@@ -202,7 +203,8 @@ impl SitedReplica {
         if self.overruled_by(config).is_some() {
             return Ok(Provided::Nothing);
         }
-        let (place, data) = (self.place(config), self.path());
+        let place = self.place(config);
+        let data = self.path();
         let has_metadata = !overwrite && place.paths.meta.symlink_metadata().is_ok();
         if place.given.read(self.volume).as_ref() != Some(&data) {
             if has_metadata && !files::is_of(&place, self.volume) {
@@ -220,7 +222,8 @@ impl SitedReplica {
         if is_known && self.has(size) {
             return Ok(Provided::Recorded);
         }
-        let (all, name) = (lvm::volumes(group)?, self.name());
+        let all = lvm::volumes(group)?;
+        let name = self.name();
         let provided = match self.find(&all, &name)? {
             Some(found) => {
                 lvm::make_ready(group, found, is_block_device(&data), size)?;
@@ -330,7 +333,8 @@ impl SitedReplica {
     fn remove_volume(&self, group: &str, all: &[LogicalVolume], name: &str) -> Result<bool, FilesError> {
         let Ok(found) = self.find(all, name) else { return Ok(false) };
         if let Some(snapshot) = all.iter().find(|other| other.depends_on(name)) {
-            let (path, snapshot) = (self.path().with_file_name(name), &snapshot.lv_name);
+            let path = self.path().with_file_name(name);
+            let snapshot = &snapshot.lv_name;
             let path = path.display();
             return Err(FilesError::Pool(format!("{path} stays as long as it has the snapshot {snapshot}")));
         }

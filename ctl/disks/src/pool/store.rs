@@ -36,7 +36,8 @@ impl SitedReplica {
             return Ok(thick);
         };
         let room = lvm::room(group, Some(thin), &all)?;
-        let (available, advice) = (room.free_bytes.saturating_add(taken), format!("extend {group}/{thin}"));
+        let available = room.free_bytes.saturating_add(taken);
+        let advice = format!("extend {group}/{thin}");
         let inside = StoreRoom::shared(self.store_path(), available, room.promised_bytes, advice);
         if found.is_none() {
             return Ok(if inside.most > thick.most { inside } else { thick });
@@ -50,7 +51,8 @@ impl SitedReplica {
     /// Sees to it that the store's logical volume exists, is active, and has at least `len` bytes.
     pub(crate) fn provide_store(&self, len: u64) -> Result<(), FilesError> {
         let (group, thin) = self.lvm().ok_or(FilesError::NotHere)?;
-        let (name, path) = (self.store_name(), self.store_path());
+        let name = self.store_name();
+        let path = self.store_path();
         // As a rule, the replica starts without LVM's commands.
         if super::has(&path, len) && is_store(&path) {
             return Ok(());

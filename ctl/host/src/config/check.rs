@@ -222,9 +222,12 @@ impl Checker<'_> {
     /// the same ports of `advertise`.
     fn lone_founder(&self, node: &RawNode, listen: &RawListen) -> Result<FounderConfig, ConfigError> {
         let reached = |key: &str, given: &Spanned<String>| {
-            let (mut key, mut given, mut address) = (key, given, self.addr(key, given)?);
+            let mut address = self.addr(key, given)?;
+            let mut key = key;
+            let mut given = given;
             if let Some(host) = &listen.advertise {
-                (key, given) = ("listen.advertise", host);
+                key = "listen.advertise";
+                given = host;
                 address = address.at(host.get_ref()).or_else(|why| self.refuse(host, key, why.0))?;
             }
             if address.is_unspecified() {
@@ -248,7 +251,8 @@ impl Checker<'_> {
     }
 
     fn founders(&self, raw: &[RawFounder]) -> Result<Vec<FounderConfig>, ConfigError> {
-        let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut names = BTreeSet::new();
         let mut founders = Vec::with_capacity(raw.len());
         for founder in raw {
             let id = self.node_id("cluster.id", &founder.id)?;

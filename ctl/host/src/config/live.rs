@@ -94,13 +94,16 @@ impl LiveConfig {
 
     /// Takes over those values of `file` that can change at run time. `text` is the text that `file` was read from.
     pub fn apply(&self, file: &NodeConfig, text: &str, busy: &Activities) -> Changes {
-        let (mut next, mut changes) = (NodeConfig::clone(self), Changes::default());
+        let mut next = NodeConfig::clone(self);
+        let mut changes = Changes::default();
         changes.take("log.levels", &mut next.log_levels, &file.log_levels, false);
-        let (admin, new) = (&mut next.admin_access, &file.admin_access);
+        let admin = &mut next.admin_access;
+        let new = &file.admin_access;
         changes.take("admin.group", &mut admin.group, &new.group, false);
         changes.take("admin.others_may_look", &mut admin.others_may_look, &new.others_may_look, false);
         changes.take("nbd.local_users", &mut next.local_users, &file.local_users, false);
-        let (limits, new) = (&mut next.nbd.connections, &file.nbd.connections);
+        let limits = &mut next.nbd.connections;
+        let new = &file.nbd.connections;
         changes.take("nbd.connections_max", &mut limits.all, &new.all, false);
         changes.take("nbd.connections_per_client_max", &mut limits.per_client, &new.per_client, false);
         let timeout = &mut next.nbd.handshake_timeout;
@@ -110,7 +113,8 @@ impl LiveConfig {
         changes.take("services", &mut next.services, &file.services, is_fixed);
         let names: BTreeSet<String> = next.volumes.keys().chain(file.volumes.keys()).cloned().collect();
         for name in names {
-            let (mut paths, new) = (next.volumes.remove(&name), file.volumes.get(&name).cloned());
+            let mut paths = next.volumes.remove(&name);
+            let new = file.volumes.get(&name).cloned();
             changes.take(&format!("volume.{name}"), &mut paths, &new, busy.replicas.contains(&name));
             next.volumes.extend(paths.map(|paths| (name, paths)));
         }
@@ -127,7 +131,8 @@ impl LiveConfig {
 
     /// The keys that never change at run time, and that `text` has otherwise than the first file.
     fn fixed_keys(&self, text: &str) -> Vec<String> {
-        let (first, now) = (keys(&self.first_text), keys(text));
+        let first = keys(&self.first_text);
+        let now = keys(text);
         let is_below = |key: &str, name: &str| key == name || key.starts_with(&format!("{name}."));
         let all: BTreeSet<&String> = first.keys().chain(now.keys()).collect();
         let differing = all.into_iter().filter(|key| first.get(*key) != now.get(*key));
@@ -182,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_key_that_needs_a_restart_keeps_its_value_and_is_named_until_it_is_as_before() {
-        let (live, idle) = (started(""), Activities::default());
+        let live = started("");
+        let idle = Activities::default();
         let more = "http = 'n:3'\n[nbd]\nidle_timeout_s = 10\nlocal_users = ['a']\n";
         assert_eq!(reload(&live, more, &idle), ["nbd.local_users", "listen.http nbd.idle_timeout_s"]);
         assert_eq!(*live, NodeConfig { local_users: vec!["a".into()], ..read(FIRST) });
@@ -202,7 +208,8 @@ mod tests {
 
     #[test]
     fn r28_the_watchdog_stays_while_the_cluster_counts_on_it() {
-        let (usual, other) = ("[services]\n", "[services]\nwatchdog = '/dev/watchdog1'\n");
+        let usual = "[services]\n";
+        let other = "[services]\nwatchdog = '/dev/watchdog1'\n";
         for (first, new, runs_service, takes_services, is_applied) in [
             ("", usual, false, false, true),
             (usual, other, false, false, true),

@@ -162,7 +162,8 @@ impl NodeConfig {
     pub fn doubts(&self) -> Vec<String> {
         let file = self.file.display();
         let doubt = |founder: &FounderConfig| {
-            let (name, nbd) = (&founder.name, &founder.nbd);
+            let name = &founder.name;
+            let nbd = &founder.nbd;
             if nbd.is_empty() {
                 let is_served = founder.id == self.id && self.nbd_tcp.is_some();
                 return is_served

@@ -142,7 +142,9 @@ fn quoted_path(path: &Path) -> String {
 /// Renders a config as the lines of a file. The founders are written in reverse order, to test that parsing sorts them.
 fn written(config: &NodeConfig) -> Vec<String> {
     let mut text = String::new();
-    let (id, dir, kind) = (config.id.0, quoted_path(&config.dir), quoted(config.kind.word()));
+    let id = config.id.0;
+    let dir = quoted_path(&config.dir);
+    let kind = quoted(config.kind.word());
     writeln!(text, "[node]\nid = {id}\nname = {}\nkind = {kind}\ndir = {dir}", quoted(&config.name)).unwrap();
     writeln!(text, "[listen]\ncontrol = \"{}\"\npeer = \"{}\"", config.control, config.peer).unwrap();
     if let Some(tcp) = &config.nbd_tcp {
@@ -163,7 +165,10 @@ fn written(config: &NodeConfig) -> Vec<String> {
     writeln!(text, "handshake_timeout_s = {}", handshake_timeout.as_secs()).unwrap();
     writeln!(text, "idle_timeout_s = {}", idle_timeout.map_or(0, |time| time.as_secs())).unwrap();
     for f in config.founders.iter().rev() {
-        let (id, name, kind, nbd) = (f.id.0, quoted(&f.name), quoted(f.kind.word()), quoted(&f.nbd));
+        let id = f.id.0;
+        let name = quoted(&f.name);
+        let kind = quoted(f.kind.word());
+        let nbd = quoted(&f.nbd);
         writeln!(text, "[[cluster]]\nid = {id}\nname = {name}\nkind = {kind}").unwrap();
         writeln!(text, "control = \"{}\"\npeer = \"{}\"\nnbd = {nbd}", f.control, f.peer).unwrap();
     }

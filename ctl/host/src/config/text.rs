@@ -84,7 +84,8 @@ pub fn advice(text: &str, error: &toml::de::Error) -> impl Iterator<Item = Strin
 
 /// Suggests a correction for common mistakes, since the parser only says what it expected.
 fn fix(text: &str, error: &toml::de::Error) -> Option<String> {
-    let (message, span) = (error.message(), error.span()?);
+    let message = error.message();
+    let span = error.span()?;
     let found = text.get(span.clone())?;
     let bare = found.trim_matches(['"', '\'']).trim();
     let line = text.get(text.get(..span.start)?.rfind('\n').map_or(0, |at| at + 1)..)?;

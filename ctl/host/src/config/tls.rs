@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn an_address_without_tls_needs_the_word_for_it_unless_the_file_is_an_old_one() {
-        let (nbd, http) = ("nbd_tcp = '10.0.0.1:3'", "http = '0.0.0.0:4'");
+        let nbd = "nbd_tcp = '10.0.0.1:3'";
+        let http = "http = '0.0.0.0:4'";
         assert!(read(nbd, "").unwrap().admits_plain_clients());
         assert!(!read(nbd, "[tls]").unwrap().admits_plain_clients());
         assert!(!read(nbd, "[tls]\ninsecure = true").unwrap().admits_plain_clients());

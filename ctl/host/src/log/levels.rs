@@ -106,7 +106,8 @@ static SWITCH: OnceLock<Switch> = OnceLock::new();
 /// Creates the filter layer of the process's log, and registers it so that [`switch`] can change its levels.
 pub(super) fn filter(default: &'static str, usual: Levels) -> reload::Layer<Filter, Registry> {
     let (filter, handle) = reload::Layer::new(usual.filter());
-    let (inherited, usual) = (usual.clone(), Mutex::new(usual));
+    let inherited = usual.clone();
+    let usual = Mutex::new(usual);
     SWITCH.get_or_init(|| Switch { handle, default, inherited, usual, changed: Mutex::default() });
     filter
 }

@@ -21,7 +21,8 @@ pub(super) struct LogLine {
 
 impl LogLine {
     pub(super) fn of(event: &Event<'_>) -> Self {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         let mut line =
             Self { level, target, message: String::new(), fields: Vec::new(), shown: String::new() };
         event.record(&mut line);
@@ -105,7 +106,8 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::log) fn line() -> LogLine {
-        let (target, message) = ("blkrepl_ctl::node", "one\ntwo \x1b[2J".into());
+        let target = "blkrepl_ctl::node";
+        let message = "one\ntwo \x1b[2J".into();
         let mut line =
             LogLine { level: Level::WARN, target, message, fields: Vec::new(), shown: String::new() };
         line.add("volume", "db", format_args!("db"));

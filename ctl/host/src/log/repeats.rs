@@ -41,7 +41,8 @@ impl Repeats {
         if now.duration_since(seen.last) >= FORGET_TIMEOUT {
             *seen = new(seen.held_back);
         }
-        (seen.count, seen.last) = (seen.count + 1, now);
+        seen.count = seen.count + 1;
+        seen.last = now;
         if seen.count > UNSUPPRESSED_MAX {
             if now.duration_since(seen.logged) < seen.pause {
                 seen.held_back += 1;
@@ -60,7 +61,8 @@ mod tests {
 
     #[test]
     fn a_line_of_every_second_is_logged_ever_more_seldom_and_each_time_is_counted() {
-        let (mut repeats, start) = (Repeats::default(), Instant::now());
+        let mut repeats = Repeats::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let logged: Vec<(u64, u64)> =
             (0..8000).filter_map(|second| Some((second, repeats.admit("full", at(second))?))).collect();
@@ -74,7 +76,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut repeats = Repeats::default();
+        let now = Instant::now();
         assert!((0..3 * LINES_MAX).all(|n| repeats.admit(&n.to_string(), now) == Some(0)));
         assert!(repeats.seen.len() <= LINES_MAX);
     }

@@ -35,7 +35,8 @@ mod tests {
 
     #[test]
     fn a_suppressed_line_does_not_delay_the_next_one() {
-        let (mut throttle, start) = (Throttle::new(Duration::from_secs(10)), Instant::now());
+        let mut throttle = Throttle::new(Duration::from_secs(10));
+        let start = Instant::now();
         let logged = (0..25).filter(|second| throttle.allows_at(start + Duration::from_secs(*second)));
         assert_eq!(logged.collect::<Vec<u64>>(), [0, 10, 20]);
     }

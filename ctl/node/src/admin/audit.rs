@@ -85,7 +85,8 @@ impl Audit {
                 (Some(name.as_str()), format!("{} at {}", word(role), from.ip()), more)
             }
         };
-        let (who, what) = (user.unwrap_or("a user without a name"), describe(request));
+        let who = user.unwrap_or("a user without a name");
+        let what = describe(request);
         let mut event = NewEvent::new(kind, format!("{who} ({whence}): {what}: {outcome}"));
         let data = [("user", json!(user)), ("command", json!(what)), ("outcome", json!(outcome))];
         event.data.extend(data.into_iter().chain(more).map(|(key, value)| (key.to_owned(), value)));

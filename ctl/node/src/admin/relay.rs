@@ -36,7 +36,8 @@ pub(super) fn start(
     local: UnixStream,
     running: oneshot::Sender<()>,
 ) -> anyhow::Result<()> {
-    let (address, access) = (address(cluster, request)?, NbdAccess::of_node(&cluster.config));
+    let address = address(cluster, request)?;
+    let access = NbdAccess::of_node(&cluster.config);
     std::thread::Builder::new().name("blkrepl-relay".into()).spawn(move || {
         match access.open(&address, ClientOptions::default(), Purpose::Plain, || true) {
             Ok(open) => drop(open.relay(local.into())),

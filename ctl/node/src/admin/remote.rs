@@ -60,7 +60,8 @@ pub(crate) async fn serve(
             OTHERS_MAX
         };
         open.retain(|_, places| !places.is_empty());
-        let (places, socket) = (open.entry(holder.name.clone()).or_default(), client.stream.socket());
+        let places = open.entry(holder.name.clone()).or_default();
+        let socket = client.stream.socket();
         if socket.as_raw_fd() <= descriptors::highest_for_clients()
             && keepalive::watch(socket, keepalive::CLIENTS).is_ok()
             && places.make_room(most)
@@ -100,8 +101,10 @@ impl Holder {
         client: RemoteClient,
         busy: Arc<AtomicBool>,
     ) -> std::io::Result<()> {
-        let ((read, mut write), from) = (tokio::io::split(client.stream), client.from);
-        let (mut read, mut has_greeted) = (BufReader::new(read), false);
+        let (read, mut write) = tokio::io::split(client.stream);
+        let from = client.from;
+        let mut read = BufReader::new(read);
+        let mut has_greeted = false;
         let refuse = |lack: NoRole| {
             self.trust.refusals.note(lack.reason, format_args!("{from}: its certificate {}", lack.why));
             Refusal::from(lack)

@@ -169,7 +169,8 @@ impl Places {
 
 /// Serves until the task is dropped.
 pub(crate) async fn serve(listener: UnixListener, server: Arc<AdminServer>) {
-    let (mut operators, mut others) = (Places::default(), Places::default());
+    let mut operators = Places::default();
+    let mut others = Places::default();
     let mut acceptor = Acceptor::new("on the admin socket");
     let accept = || async {
         let (stream, _) = listener.accept().await?;
@@ -177,7 +178,8 @@ pub(crate) async fn serve(listener: UnixListener, server: Arc<AdminServer>) {
     };
     loop {
         let (caller, stream) = acceptor.next(accept).await;
-        let (rights, server) = (server.gate.known_rights(&caller), Arc::clone(&server));
+        let rights = server.gate.known_rights(&caller);
+        let server = Arc::clone(&server);
         let serve = |busy: Arc<AtomicBool>| async move { server.connection(stream, &caller, &busy).await };
         if rights == Rights::Change {
             if !operators.make_room(CONNECTIONS_MAX) {
@@ -472,7 +474,8 @@ mod tests {
     fn start(dir: &Path) -> (PathBuf, Arc<EventLog>) {
         let path = dir.join("admin.sock");
         let events = Arc::new(EventLog::new("n1"));
-        let (log, socket) = (Arc::clone(&events), path.clone());
+        let log = Arc::clone(&events);
+        let socket = path.clone();
         let (ready, wait) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

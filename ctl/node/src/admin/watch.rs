@@ -26,7 +26,8 @@ impl Watcher {
 
     /// The next lines. Fails if this node may have missed changes.
     pub(super) async fn next(&mut self) -> Result<Vec<VolumeChange>, Refusal> {
-        let (mut states, end) = (self.cluster.control.cluster_state(), Instant::now() + QUIET_INTERVAL);
+        let mut states = self.cluster.control.cluster_state();
+        let end = Instant::now() + QUIET_INTERVAL;
         loop {
             let is_due = match &self.told {
                 Some(told) => !matches!(

@@ -75,7 +75,8 @@ impl Jobs {
         let mut command = Command::new(&self.program);
         let socket = std::path::absolute(&cluster.config.admin).map_err(Refusal::failed)?;
         command.arg("--admin").arg(socket).args(["backup", "run", "--job", &id, "--", plan]);
-        let (jobs, name) = (Arc::clone(self), plan.to_owned());
+        let jobs = Arc::clone(self);
+        let name = plan.to_owned();
         let thread = std::thread::Builder::new().name("blkrepl-backup".into());
         thread.spawn(move || jobs.run(&name, &mut command)).map_err(Refusal::failed)?;
         all.insert(
@@ -107,7 +108,9 @@ impl Jobs {
         else {
             return Ok(false);
         };
-        (job.pid, job.heard, job.end) = (job.pid.or(Some(request.pid)), Instant::now(), request.end.clone());
+        job.pid = job.pid.or(Some(request.pid));
+        job.heard = Instant::now();
+        job.end = request.end.clone();
         if !cluster.has_lease() {
             return Err("this node has no lease".into());
         }

@@ -79,26 +79,31 @@ struct Turn {
 /// While this node leads, carries out the plans. Runs until the task is dropped.
 pub(crate) async fn follow(cluster: Arc<Cluster>) {
     let mut states = cluster.control.cluster_state();
-    let (mut last, mut running) = (BTreeMap::<String, Turn>::new(), JoinSet::<(String, bool)>::new());
+    let mut last = BTreeMap::<String, Turn>::new();
+    let mut running = JoinSet::<(String, bool)>::new();
     while states.wait_for(|state| !state.plans.by_name.is_empty()).await.is_ok() {
         sleep(POLL_INTERVAL * if cluster.state().has_many_volumes() { 10 } else { 1 }).await;
         if !cluster.leads() {
-            (last, running) = (BTreeMap::new(), JoinSet::new());
+            last = BTreeMap::new();
+            running = JoinSet::new();
             continue;
         }
         while let Some(Ok((name, is_done))) = running.try_join_next() {
             if let Some(turn) = last.get_mut(&name) {
                 let longer = turn.pause.map_or(PAUSE_MIN, |pause| (pause * 2).min(LOOK_INTERVAL));
-                (turn.ended, turn.pause) = (Some(Instant::now()), (!is_done).then_some(longer));
+                turn.ended = Some(Instant::now());
+                turn.pause = (!is_done).then_some(longer);
             }
         }
-        let (state, now) = (cluster.state(), wall_seconds());
+        let state = cluster.state();
+        let now = wall_seconds();
         last.retain(|name, turn| turn.ended.is_none() || state.plans.by_name.contains_key(name));
         // The plan that has waited longest comes first.
         let mut plans = Vec::from_iter(state.plans.by_name.iter());
         plans.sort_by_key(|(name, _)| last.get(*name).map(|turn| turn.ended));
         for (name, plan) in plans {
-            let (situation, before) = (Situation::of(&state, plan, now), last.get(name));
+            let situation = Situation::of(&state, plan, now);
+            let before = last.get(name);
             let look =
                 plan.settings.check_every_s.map_or(LOOK_INTERVAL, Duration::from_secs).min(LOOK_INTERVAL);
             let rest = || if is_done(&state, name, now) { look } else { PAUSE_MIN };
@@ -109,7 +114,8 @@ pub(crate) async fn follow(cluster: Arc<Cluster>) {
             if is_next && !situation.volumes.is_empty() && running.len() < TURNS_MAX {
                 let pause = before.filter(|turn| turn.situation == situation).and_then(|turn| turn.pause);
                 last.insert(name.clone(), Turn { situation, ended: None, pause });
-                let (cluster, name) = (Arc::clone(&cluster), name.clone());
+                let cluster = Arc::clone(&cluster);
+                let name = name.clone();
                 running.spawn(async move { (name.clone(), turn(&cluster, &name, now).await) });
             }
         }
@@ -127,7 +133,9 @@ fn is_done(state: &ClusterState, name: &str, begun: u64) -> bool {
 
 /// Returns true if a node has done all that was due.
 async fn turn(cluster: &Arc<Cluster>, name: &str, begun: u64) -> bool {
-    let (state, mut failures, mut has_worked) = (cluster.state(), Vec::new(), false);
+    let state = cluster.state();
+    let mut failures = Vec::new();
+    let mut has_worked = false;
     let Some(plan) = state.plans.by_name.get(name) else { return true };
     for node in candidates(cluster, &state, name, plan).await {
         let end = work(cluster, node, name).await;
@@ -150,7 +158,8 @@ async fn turn(cluster: &Arc<Cluster>, name: &str, begun: u64) -> bool {
     }
     failures.iter().for_each(|why| tracing::warn!("backup plan {name} has failed on {why}"));
     let why = failures.first().filter(|_| !has_worked).map(|why| format!("no node can; {why}"));
-    let (state, why) = (cluster.state(), why.as_deref().map(blkrepl_cluster::service::short_line));
+    let state = cluster.state();
+    let why = why.as_deref().map(blkrepl_cluster::service::short_line);
     let known = state.plans.by_name.get(name).and_then(|plan| Some(plan.trouble.as_ref()?.why.clone()));
     if why != known {
         let trouble = why.map(|why| Failure { time: wall_seconds(), why, is_repeated: known.is_some() });
@@ -190,12 +199,16 @@ async fn candidates(
 
 /// Has a node work on a plan, and waits for the end.
 async fn work(cluster: &Cluster, node: NodeId, plan: &str) -> JobEnd {
-    let (mut starts, mut heard) = (true, Instant::now());
+    let mut starts = true;
+    let mut heard = Instant::now();
     loop {
         match cluster.call(node, calls::BackupJob { plan: plan.into(), starts }, ANSWER_TIMEOUT).await {
             Ok(JobState::Ended(end)) => return end,
             Ok(JobState::Unknown) => return JobEnd::Failed("the node has restarted".into()),
-            Ok(JobState::Running) => (starts, heard) = (false, Instant::now()),
+            Ok(JobState::Running) => {
+                starts = false;
+                heard = Instant::now();
+            }
             Err(error) if error.is_unanswered() && heard.elapsed() < SILENCE_TIMEOUT => {}
             Err(error) => return JobEnd::Failed(blkrepl_api::Refusal::from(error).text),
         }

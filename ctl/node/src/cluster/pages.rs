@@ -38,7 +38,8 @@ impl Cluster {
         limit: Duration,
     ) -> Result<OwnReplicas, CallError> {
         // The leader knows of every volume why it has no primary.
-        let (state, leads) = (self.state(), self.control.leader() == Some(of));
+        let state = self.state();
+        let leads = self.control.leader() == Some(of);
         let mut report = if state.level >= Level::MANY_VOLUMES {
             let ids: Vec<_> = match scope {
                 Scope::All => state
@@ -84,7 +85,8 @@ impl Cluster {
     ) -> BTreeMap<NodeId, OwnReplicas> {
         let mut tasks = JoinSet::new();
         for (via, of) in asked {
-            let (cluster, scope) = (Arc::clone(self), scope.clone());
+            let cluster = Arc::clone(self);
+            let scope = scope.clone();
             tasks.spawn(async move { (of, cluster.report_via(via, of, &scope, limit).await) });
         }
         answered(tasks.join_all().await)

@@ -51,7 +51,8 @@ impl Cluster {
         }
         judge(&first)?;
         let lease_end = || self.control.leases().borrow().until;
-        let (known, give_up) = (lease_end(), Instant::now() + RENEWAL_TIMEOUT);
+        let known = lease_end();
+        let give_up = Instant::now() + RENEWAL_TIMEOUT;
         while self.has_lease() && lease_end() <= known && Instant::now() < give_up {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

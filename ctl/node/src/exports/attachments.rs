@@ -142,7 +142,8 @@ impl Attachments {
 
     /// Applies a cluster state to one volume.
     fn follow(&self, state: &ClusterState, id: VolumeId) {
-        let (record, mut volumes) = (state.volumes.get(&id), self.lock());
+        let record = state.volumes.get(&id);
+        let mut volumes = self.lock();
         let connected = volumes.entry(id).or_default();
         let wall = wall_seconds();
         let mut keys = connected.revoke(|c| !c.is_allowed(state, id, wall));
@@ -218,7 +219,8 @@ fn check_share<'a>(
     what: &str,
 ) -> Result<(), ExportRefusal> {
     let (own, all) = readers.fold((0, 0), |(own, all), it| (own + usize::from(it == client), all + 1));
-    let (own_max, all_max) = (limits.per_client.div_ceil(2), limits.all - limits.all / 4);
+    let own_max = limits.per_client.div_ceil(2);
+    let all_max = limits.all - limits.all / 4;
     let why = if own >= own_max {
         format!("{client} has {own_max} connections that only read {what}; close one of them first")
     } else if all >= all_max {
@@ -262,7 +264,9 @@ impl Admission for Ticket {
     }
 
     fn attach(mut self: Box<Self>, client: Attached) {
-        let (attachments, volume, key) = (Arc::clone(&self.attachments), self.volume, self.key);
+        let attachments = Arc::clone(&self.attachments);
+        let volume = self.volume;
+        let key = self.key;
         // From here on, a ticket that is dropped without a reason from the reactor counts as closed by the server, so
         // the attachment keeps its grace period.
         self.end = CloseReason::Server;
@@ -276,7 +280,8 @@ impl Admission for Ticket {
         let Attached { socket, protocol, session, peer } = client;
         let connection = self.grant.read_only.as_ref().and_then(|_| attachments.connection(volume, key));
         let reader = connection.map(|connection| connection.client);
-        let (snapshot, spares) = (self.snapshot, self.spares);
+        let snapshot = self.snapshot;
+        let spares = self.spares;
         let mut ticket = self;
         let guard = Box::new(move |end| {
             ticket.end = end;
@@ -298,7 +303,8 @@ impl Admission for Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let (key, end) = (self.key, self.end);
+        let key = self.key;
+        let end = self.end;
         self.attachments.of(self.volume, |connected| connected.remove(key, end, Instant::now()));
     }
 }
@@ -333,7 +339,9 @@ impl WriteGate for WriteRequest {
             Some(known) => known,
             None => {
                 *answer = Some(Permission::Pending);
-                let (attachments, volume, key) = (Arc::clone(&self.attachments), self.volume, self.key);
+                let attachments = Arc::clone(&self.attachments);
+                let volume = self.volume;
+                let key = self.key;
                 let told = Arc::clone(&self.answer);
                 self.runtime.spawn(async move {
                     let given = claim(&attachments, volume, key).await;
@@ -431,7 +439,8 @@ pub(crate) fn admit_to_snapshot(
 ) -> Result<Ticket, ExportRefusal> {
     let mut ticket =
         admit_reader(attachments, volume, applicant, Serves::Snapshot(snapshot), "it is a snapshot".into())?;
-    (ticket.snapshot, ticket.changes) = (Some(snapshot), changes);
+    ticket.snapshot = Some(snapshot);
+    ticket.changes = changes;
     Ok(ticket)
 }
 
@@ -606,7 +615,8 @@ async fn try_admit(
     let unwritten =
         || attachments.cluster.state().volumes.get(&volume).is_some_and(VolumeRecord::is_unwritten);
     let write_request = (!writes || unwritten()).then(|| {
-        let (attachments, runtime) = (Arc::clone(attachments), tokio::runtime::Handle::current());
+        let attachments = Arc::clone(attachments);
+        let runtime = tokio::runtime::Handle::current();
         Arc::new(WriteRequest { attachments, volume, key, runtime, answer: Arc::default() })
     });
     let tenure = attachments.connection(volume, key).and_then(|connection| connection.tenure);
@@ -670,7 +680,8 @@ async fn try_claim(attachments: &Attachments, volume: VolumeId, key: ClientKey) 
     let connection = attachments.connection(volume, key).ok_or_else(gone)?;
     // A connection that was admitted as a writer also gets here, before the first write of its tenure. Only a
     // connection that has so far been a reader can be outdated.
-    let (client, outdated) = (connection.client, connection.outdated && !connection.writes);
+    let client = connection.client;
+    let outdated = connection.outdated && !connection.writes;
     let held = |why| Turned::Held(WaitReply { why, reader: None, at_once: outdated });
     if outdated && !record.admits_several() {
         return Err(held(format!(
@@ -731,7 +742,8 @@ fn attach_op(
     writes: bool,
 ) -> ClusterOp {
     let counted = record.tenure.is_some();
-    let (tenure, writes) = (tenure.filter(|_| counted), writes && counted);
+    let tenure = tenure.filter(|_| counted);
+    let writes = writes && counted;
     ClusterOp::Attach { volume: record.id, client: client.to_owned(), by, tenure, writes }
 }
 
@@ -769,7 +781,8 @@ async fn change(attachments: &Attachments, op: ClusterOp) -> Result<(), Refusal>
 async fn settle(attachments: &Attachments, volume: VolumeId, delay: Duration) {
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
-    let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
+    let state = attachments.cluster.state();
+    let me = attachments.cluster.me();
     let Some(record) = state.volumes.get(&volume).filter(|v| v.primary == Some(me)) else { return };
     if attachments.cluster.is_stopping() {
         return;
@@ -816,7 +829,8 @@ pub(crate) async fn sweep(attachments: Arc<Attachments>) {
 pub(crate) async fn note_pauses(attachments: Arc<Attachments>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
+        let state = attachments.cluster.state();
+        let me = attachments.cluster.me();
         for record in state.volumes.values().filter(|it| it.primary == Some(me)) {
             if attachments.volumes.serves(record.id) != Some(true) {
                 attachments.of(record.id, |connected| connected.interrupted = Some(Instant::now()));
@@ -826,7 +840,8 @@ pub(crate) async fn note_pauses(attachments: Arc<Attachments>) {
 }
 
 async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
-    let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
+    let state = attachments.cluster.state();
+    let me = attachments.cluster.me();
     let before = Instant::now().checked_sub(delay);
     let is_due = |record: &&VolumeRecord| {
         attachments.of(record.id, |connected| match &record.attached {
@@ -836,7 +851,8 @@ async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
     };
     let due = state.volumes.values().filter(|v| !v.shared && v.primary == Some(me)).filter(is_due);
     let job = |record: &VolumeRecord| {
-        let (attachments, volume) = (Arc::clone(attachments), record.id);
+        let attachments = Arc::clone(attachments);
+        let volume = record.id;
         async move { settle(&attachments, volume, delay).await }
     };
     let jobs: Vec<_> = due.map(job).collect();

@@ -152,7 +152,8 @@ mod tests {
             node(1, "10.0.0.1:7101", "192.0.2.1:10809"),
             node(2, "10.0.0.2:7101", "n2.example:10809"),
         ]);
-        let (n1, n2) = (NodeId(1), NodeId(2));
+        let n1 = NodeId(1);
+        let n2 = NodeId(2);
         for peer in [ClientOrigin::Unix, tcp("127.0.0.1", "127.0.0.1"), tcp("192.0.2.1", "192.0.2.1")] {
             assert_eq!(client_host(&s, n1, peer), "n1");
         }

@@ -81,8 +81,9 @@ impl NodeExports {
         stranger: Option<String>,
         local: Option<Arc<LocalClient>>,
     ) -> Arc<dyn Exports> {
-        let (started, trust, users) =
-            (Arc::clone(&self.started), Arc::clone(&self.trust), Arc::clone(&self.users));
+        let started = Arc::clone(&self.started);
+        let trust = Arc::clone(&self.trust);
+        let users = Arc::clone(&self.users);
         Arc::new(Self { started, trust, users, key, stranger, local })
     }
 
@@ -396,11 +397,13 @@ impl Exports for NodeExports {
     ) -> Admitting {
         let client = Applicant { key: self.key(), ..client };
         let volume = self.node().and_then(|node| Ok(self.find_any(&node.cluster.state(), name)?.id));
-        let (started, since) = (Arc::clone(&self.started), since.to_vec());
+        let started = Arc::clone(&self.started);
+        let since = since.to_vec();
         let user = self.local_user();
         Box::pin(async move {
             let gone = || ExportRefusal::Policy("the volume has stopped on this node; try again".into());
-            let (volume, node) = (volume?, started.get().ok_or_else(gone)?);
+            let volume = volume?;
+            let node = started.get().ok_or_else(gone)?;
             let handle = node.volumes.handle(volume).ok_or_else(gone)?;
             let mut changes = Vec::new();
             for since in since {

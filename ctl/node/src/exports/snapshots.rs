@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_bitmap_is_shared_and_counts_against_the_limit_while_it_is_in_use() {
-        let (bitmaps, span) = (Bitmaps::default(), |n: usize| (record().id, PointId(n as u128), PointId(99)));
+        let bitmaps = Bitmaps::default();
+        let span = |n: usize| (record().id, PointId(n as u128), PointId(99));
         let mut sets: Vec<Arc<ChangeSet>> = Vec::new();
         for n in 0..BITMAPS_IN_USE_MAX {
             assert_eq!(bitmaps.find(span(n)), Ok(None));

@@ -57,7 +57,8 @@ impl TcpOwners {
         if self.unsupported_at.is_some_and(|at| at.elapsed() < QUESTION_INTERVAL) {
             return None;
         }
-        let (answer, listener) = (ask(ends), ends_of(server, (server.ip(), 0).into()));
+        let answer = ask(ends);
+        let listener = ends_of(server, (server.ip(), 0).into());
         self.unsupported_at = answer.or_else(|| ask(listener)).is_none().then(Instant::now);
         answer
     }
@@ -75,7 +76,9 @@ fn ask(ends: Ends) -> Option<Socket> {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
     });
-    let (all_states, no_interface, no_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
+    let all_states = [0xff; 4];
+    let no_interface = [0; 4];
+    let no_cookie = [0xff; 8];
     let inet_diag_req_v2 = [
         &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0][..],
         &all_states,
@@ -143,7 +146,8 @@ mod tests {
         // A machine may lack IPv6.
         let others = ["[::1]:0", "[::ffff:127.0.0.1]:0"].into_iter().flat_map(TcpListener::bind);
         for listener in others.chain([TcpListener::bind("127.0.0.1:0").unwrap()]) {
-            let (server, mut owners) = (listener.local_addr().unwrap(), TcpOwners::default());
+            let server = listener.local_addr().unwrap();
+            let mut owners = TcpOwners::default();
             let client = TcpStream::connect(server).unwrap();
             let (_accepted, from) = listener.accept().unwrap();
             // Root's 0 would also be found at a wrong offset.
@@ -167,7 +171,8 @@ mod tests {
         let ipv6 = TcpListener::bind("[::ffff:127.0.0.1]:0").into_iter();
         for listener in ipv6.chain([TcpListener::bind("127.0.0.1:0").unwrap()]) {
             let server = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
-            let (socket, mut owners) = (tokio::net::TcpSocket::new_v4().unwrap(), TcpOwners::default());
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            let mut owners = TcpOwners::default();
             socket.bind_device(Some(b"lo")).unwrap();
             let client = socket.connect(server).await.unwrap();
             let from = client.local_addr().unwrap();

@@ -15,7 +15,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const TROUBLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn watch(cluster: Arc<Cluster>) {
-    let (mut ages, mut pause) = (SignAges::default(), LOOK_INTERVAL);
+    let mut ages = SignAges::default();
+    let mut pause = LOOK_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;
         let mut signs = task::spawn_blocking(trouble::signs).await.unwrap_or_default();

@@ -103,7 +103,8 @@ pub(crate) async fn serve(
     page: Arc<Page>,
     metrics: Arc<Metrics>,
 ) {
-    let (mut connections, mut by_age) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+    let mut connections = JoinSet::new();
+    let mut by_age = VecDeque::<AbortHandle>::new();
     let mut acceptor = Acceptor::new("a connection on listen.http");
     loop {
         let (stream, _) = acceptor.next(|| listener.accept()).await;
@@ -128,7 +129,8 @@ async fn connection(
     page: Arc<Page>,
     metrics: Arc<Metrics>,
 ) -> std::io::Result<()> {
-    let (mut bytes, mut filled) = (vec![0; REQUEST_BYTES_MAX], 0);
+    let mut bytes = vec![0; REQUEST_BYTES_MAX];
+    let mut filled = 0;
     let request = loop {
         let read = stream.read(&mut bytes[filled..]).await?;
         filled += read;
@@ -208,7 +210,8 @@ mod tests {
     #[test]
     fn a_node_is_ready_with_a_lease_and_its_replicas_in_sync() {
         use crate::cluster::fixture::{cluster, member};
-        let (state, mut restarted) = (cluster(&[1]), member(1));
+        let state = cluster(&[1]);
+        let mut restarted = member(1);
         restarted.incarnation.boot += 1;
         let answers = [member(1), member(2), member(3), restarted].map(|me| ready(&state, me, true));
         assert_eq!(answers.each_ref().map(|it| it.status), [OK, UNAVAILABLE, OK, UNAVAILABLE]);

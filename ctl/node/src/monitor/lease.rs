@@ -16,7 +16,8 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Records an event when the lease is lost, and when it is back. Runs until the task is dropped.
 pub(crate) async fn watch(cluster: Arc<Cluster>, events: Arc<EventLog>) {
-    let (mut had, mut told) = (Instant::now(), false);
+    let mut had = Instant::now();
+    let mut told = false;
     loop {
         sleep(POLL_INTERVAL).await;
         let without = had.elapsed();

@@ -46,7 +46,8 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
             };
             troubles.extend(event.volume.map(|volume| (volume, trouble, event.text)));
         }
-        let (state, before) = (notifier.cluster.state(), std::mem::take(&mut unhealthy));
+        let state = notifier.cluster.state();
+        let before = std::mem::take(&mut unhealthy);
         for own in volumes.reports(|_| true) {
             let Some(volume) = state.volumes.get(&own.volume) else { continue };
             if let Some(why) = own.failure.or_else(|| own.status.as_ref()?.failure.clone()) {
@@ -86,7 +87,8 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
 /// If the trouble is a finding, records that it has begun, which sends the notice. The leader alone would miss a short
 /// failure. Returns false if the trouble needs a notice of its own.
 async fn begins_finding(notifier: &Notifier, volume: &str, trouble: Trouble, text: &str) -> bool {
-    let (cluster, state) = (&notifier.cluster, notifier.cluster.state());
+    let cluster = &notifier.cluster;
+    let state = notifier.cluster.state();
     let kind = match trouble {
         Trouble::Failed if state.level >= Level::HEALTH => FindingKind::ReplicaFailed,
         Trouble::Differs if state.level >= Level::HEALTH => FindingKind::CopiesDiffer,

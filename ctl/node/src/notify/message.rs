@@ -89,7 +89,9 @@ impl Notification {
     /// Formats the message as a mail with headers. Lines end with LF.
     pub(super) fn mail(&self, from: &str, to: &[String]) -> String {
         let Self { sender, subject, text, .. } = self;
-        let (to, date, ms) = (to.join(",\n "), mail_date(wall_seconds()), wall_ms());
+        let to = to.join(",\n ");
+        let date = mail_date(wall_seconds());
+        let ms = wall_ms();
         format!(
             "From: {from}\nTo: {to}\nSubject: {subject}\nDate: {date}\nMessage-ID: <blkrepl.{ms}@{sender}>\n\
              Auto-Submitted: auto-generated\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\n\

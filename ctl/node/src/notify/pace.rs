@@ -58,7 +58,9 @@ mod tests {
 
     #[test]
     fn a_burst_is_followed_by_one_message_an_interval() {
-        let (mut rate, settings, start) = (Rate::default(), Settings::default(), Instant::now());
+        let mut rate = Rate::default();
+        let settings = Settings::default();
+        let start = Instant::now();
         let mut sent_at = |seconds| {
             let now = start + Duration::from_secs(seconds);
             (0..99).map_while(|_| rate.allows(&settings, now).then(|| rate.count(&settings, now))).count()

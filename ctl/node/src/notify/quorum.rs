@@ -20,12 +20,16 @@ use crate::events::wall_seconds;
 const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn watch(notifier: Arc<Notifier>, posts: Sender<Notice>) {
-    let (name, me) = (&notifier.cluster.config.name, notifier.cluster.config.id);
+    let name = &notifier.cluster.config.name;
+    let me = notifier.cluster.config.id;
     let mut rate = Rate::default();
     loop {
         sleep(POLL_INTERVAL).await;
-        let (since, time) = (Instant::now(), wall_seconds());
-        let (mut is_first, mut told, mut sending) = (false, BTreeSet::new(), JoinSet::new());
+        let since = Instant::now();
+        let time = wall_seconds();
+        let mut is_first = false;
+        let mut told = BTreeSet::new();
+        let mut sending = JoinSet::new();
         while !notifier.cluster.has_lease() {
             let state = notifier.cluster.state();
             if since.elapsed() >= LEASE_TIMEOUT
@@ -67,7 +71,8 @@ pub(super) async fn watch(notifier: Arc<Notifier>, posts: Sender<Notice>) {
 async fn minority(notifier: &Notifier) -> Option<(BTreeSet<NodeId>, String)> {
     // Probe twice: one late answer must not make a second node the sender.
     let mut missing = notifier.cluster.control.missing().await;
-    let (still, state) = (notifier.cluster.control.missing().await, notifier.cluster.state());
+    let still = notifier.cluster.control.missing().await;
+    let state = notifier.cluster.state();
     missing.retain(|first| still.iter().any(|second| second.node == first.node));
     let mut present = notifier.cluster.control.voters();
     present.retain(|id| missing.iter().all(|missing| missing.node != *id));

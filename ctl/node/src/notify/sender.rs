@@ -20,8 +20,10 @@ use crate::events::wall_seconds;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(notifier: Arc<Notifier>, channel: NotifyChannel) {
-    let (mut states, by) = (notifier.cluster.control.cluster_state(), notifier.cluster.config.id);
-    let (mut rate, mut sent) = (Rate::default(), None);
+    let mut states = notifier.cluster.control.cluster_state();
+    let by = notifier.cluster.config.id;
+    let mut rate = Rate::default();
+    let mut sent = None;
     let mut seen = BTreeMap::new();
     // While this node waits to claim the channel (to become its sender): the value of `queue.turn`, and when the wait
     // began. The wait restarts when `queue.turn` changes.

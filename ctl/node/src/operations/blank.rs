@@ -14,7 +14,8 @@ use crate::cluster::lookup::find_volume;
 const BLANK_SNAPSHOTS_MAX: usize = 64;
 
 pub(crate) async fn formatted(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
-    let (cluster, state) = (&ops.cluster, ops.state());
+    let cluster = &ops.cluster;
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     if record.life.blank {
         let points = snapshot::inventory(ops, record).await?.points;

@@ -45,7 +45,8 @@ pub(crate) async fn survey(ops: &Arc<Operations>) -> Survey {
         asked.spawn(async move { (id, facts_of(&ops.cluster, id).await) });
     }
     let (examined, status) = tokio::join!(asked.join_all(), patient_status(ops, PRESENCE_TIMEOUT));
-    let (mut nodes, mut unexamined) = (Vec::new(), BTreeMap::new());
+    let mut nodes = Vec::new();
+    let mut unexamined = BTreeMap::new();
     for (id, facts) in examined.into_iter().collect::<BTreeMap<_, _>>() {
         match facts {
             Ok(facts) => nodes.push(facts),
@@ -84,8 +85,8 @@ impl Handler<calls::DoctorFacts> for Operations {
         let mut replicas: Vec<_> = here.map(|v| (v.name.clone(), v.file_stem().to_owned(), v.id)).collect();
         replicas.sort();
         let replica_files = self.volumes.descriptors.taken();
-        let (is_current, store_flush) =
-            (state.is_newest(self.cluster.me()), self.cluster.control.flush_time());
+        let is_current = state.is_newest(self.cluster.me());
+        let store_flush = self.cluster.control.flush_time();
         let running = RunningFacts { replicas, is_current, replica_files, store_flush };
         let machine = machine::machine(Some(NodeConfig::clone(&self.config)), Some(running));
         let (facts, links) = tokio::join!(machine, links::look(self));

@@ -35,11 +35,13 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// While this node leads, records the findings that begin and end. Runs until the task is dropped.
 pub(crate) async fn record(ops: Arc<Operations>) {
     let cluster = &ops.cluster;
-    let (mut settling, mut judged) = (Settling::default(), None);
+    let mut settling = Settling::default();
+    let mut judged = None;
     loop {
         sleep(POLL_INTERVAL).await;
         if !cluster.leads() || ops.state().level < Level::HEALTH {
-            (settling, judged) = (Settling::default(), None);
+            settling = Settling::default();
+            judged = None;
             continue;
         }
         let quiet_interval = quiet_interval(ops.state().volumes.len());

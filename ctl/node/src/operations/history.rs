@@ -45,9 +45,11 @@ impl Historian {
 
     /// Reports new events, until the task is dropped.
     pub(crate) async fn report(self: Arc<Self>) {
-        let (mut news, mut passed) = (self.events.watch(), 0);
+        let mut news = self.events.watch();
+        let mut passed = 0;
         while news.wait_for(|last| *last > passed).await.is_ok() {
-            let (mut entries, mut last) = (Vec::new(), passed);
+            let mut entries = Vec::new();
+            let mut last = passed;
             for event in self.events.after(passed) {
                 last = event.seq;
                 entries.extend(entry(event).map(|entry| (last, entry)));
@@ -77,7 +79,8 @@ impl Historian {
 
     /// Waits briefly until the events so far are in the history, if they can be committed.
     pub(crate) async fn catch_up(&self) {
-        let (last, mut passed) = (*self.events.watch().borrow(), self.passed.subscribe());
+        let last = *self.events.watch().borrow();
+        let mut passed = self.passed.subscribe();
         if self.can_commit() {
             let _late = timeout(REPORT_TIMEOUT, passed.wait_for(|passed| *passed >= last)).await;
         }

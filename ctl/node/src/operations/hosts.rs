@@ -57,7 +57,8 @@ impl Table {
         fresh: &BTreeSet<String>,
         now: Instant,
     ) -> BTreeMap<String, u64> {
-        let (mut before, mut unknown) = (std::mem::take(&mut self.heard), now);
+        let mut before = std::mem::take(&mut self.heard);
+        let mut unknown = now;
         if self.listened.replace(now).is_none_or(|then| now - then > GAP_MAX) {
             let since = |(name, seconds): (&String, &u64)| {
                 Some((name.clone(), now.checked_sub(Duration::from_secs(*seconds))?))
@@ -89,7 +90,9 @@ pub(crate) fn beat(ops: &Operations, request: &Heartbeat) -> Result<bool, Refusa
 
 /// Answers the request `quiet_hosts`.
 pub(crate) fn heard(ops: &Operations) -> HeardHosts {
-    let (has_quorum, leads, table) = (ops.cluster.has_lease(), ops.cluster.leads(), lock(&ops.heartbeats.0));
+    let has_quorum = ops.cluster.has_lease();
+    let leads = ops.cluster.leads();
+    let table = lock(&ops.heartbeats.0);
     let listens = leads && table.listened.is_some_and(|then| then.elapsed() <= GAP_MAX);
     let age = |then: &Instant| u64::try_from(then.elapsed().as_millis()).unwrap_or(u64::MAX);
     let quiet_ms =
@@ -99,7 +102,8 @@ pub(crate) fn heard(ops: &Operations) -> HeardHosts {
 
 /// Passes the heartbeats on, until the task is dropped.
 pub(crate) async fn pass_on(ops: Arc<Operations>) {
-    let (cluster, table) = (&ops.cluster, &ops.heartbeats.0);
+    let cluster = &ops.cluster;
+    let table = &ops.heartbeats.0;
     let mut states = cluster.control.cluster_state();
     while states.wait_for(|state| hosts(state).next().is_some()).await.is_ok() {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
@@ -108,7 +112,8 @@ pub(crate) async fn pass_on(ops: Arc<Operations>) {
         match cluster.call(leader, calls::Heartbeats { hosts: hosts.clone() }, HEARTBEAT_INTERVAL).await {
             Ok(silent) => {
                 let table = &mut *lock(table);
-                (table.silent, table.answered) = (silent, Some(Instant::now()));
+                table.silent = silent;
+                table.answered = Some(Instant::now());
             }
             Err(_) => lock(table).fresh.extend(hosts),
         }
@@ -130,7 +135,8 @@ mod tests {
 
     #[test]
     fn a_short_election_counts_as_silence_and_a_long_one_does_not() {
-        let (all, start) = (["a".to_owned()], Instant::now());
+        let all = ["a".to_owned()];
+        let start = Instant::now();
         for (elected, silent_from) in [(2, 6), (4, 10)] {
             let mut table = Table { answered: Some(start), ..Table::default() };
             let mut hear =
@@ -141,7 +147,9 @@ mod tests {
 
     #[test]
     fn a_leader_counts_only_the_silence_that_it_or_its_predecessor_has_heard() {
-        let (all, start, mut table) = (["a".to_owned(), "b".to_owned()], Instant::now(), Table::default());
+        let all = ["a".to_owned(), "b".to_owned()];
+        let start = Instant::now();
+        let mut table = Table::default();
         let mut hear = |second, fresh: &[String]| {
             table.silent =
                 table.hear(all.iter(), &fresh.iter().cloned().collect(), start + Duration::from_secs(second));

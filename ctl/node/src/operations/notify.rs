@@ -35,13 +35,15 @@ pub(crate) async fn off(cluster: &Cluster) -> Result<Done, Refusal> {
 
 /// Sends a test message through every configured channel from this node. Needs no quorum.
 pub(crate) async fn test(ops: &Arc<Operations>) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &ops.config.name);
+    let state = ops.state();
+    let name = &ops.config.name;
     let outbox = state.outbox.as_ref().ok_or_else(|| RefusalKind::NotFound.with(OFF))?;
     let message = Notification::direct(
         name,
         Notice::new(NoticeKind::Test, name, &format!("a test from {name}"), Some(wall_seconds())),
     );
-    let (mut lines, mut failed) = (Vec::new(), false);
+    let mut lines = Vec::new();
+    let mut failed = false;
     for channel in outbox.settings.channels() {
         let result = deliver(Arc::clone(&ops.notifier), channel, message.clone()).await;
         // If this node may not run the notification command, that fails the test only if no node offers to run

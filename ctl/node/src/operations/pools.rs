@@ -50,7 +50,8 @@ fn find_nodes(state: &ClusterState, names: &[String]) -> Result<Vec<NodeId>, Ref
 
 /// Gives nodes a pool, after each of them has found its storage.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.pool);
+    let state = ops.state();
+    let name = &request.pool;
     check_name(name).map_err(Refusal::invalid)?;
     let backing = request.backing()?;
     check_level(&state, Level::HEALTH, "use pools")?;
@@ -80,7 +81,8 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
     let measured = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
     answers.extend(measured.into_iter().map(|(id, all)| (id, all.and_then(room_in))));
     answers.sort_by_key(|(id, _)| *id);
-    let (mut rooms, mut reasons) = (Vec::new(), Vec::new());
+    let mut rooms = Vec::new();
+    let mut reasons = Vec::new();
     for (id, answer) in answers {
         let node = state.node_label(id);
         match answer {
@@ -101,7 +103,8 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
 
 /// Changes the limits of a pool. Volumes that exceed them stay.
 pub(crate) async fn set(ops: &Arc<Operations>, request: &PoolSet) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.pool);
+    let state = ops.state();
+    let name = &request.pool;
     check_level(&state, Level::SPECS, "keep the limits of a pool")?;
     let mut limits = state.pools.limits_of(name);
     limits.overbook_percent = request.overbook_percent.unwrap_or(limits.overbook_percent);
@@ -114,7 +117,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &PoolSet) -> Result<Done
 
 /// Takes a pool from nodes, unless it holds a replica there.
 pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.pool);
+    let state = ops.state();
+    let name = &request.pool;
     let named = find_nodes(&state, &request.nodes)?;
     let holders = state.pools.by_node.iter().filter(|(_, pools)| pools.contains_key(name)).map(|(id, _)| *id);
     let nodes: Vec<NodeId> = holders.filter(|id| named.is_empty() || named.contains(id)).collect();
@@ -133,7 +137,10 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Resul
         if let Some(site) = left.site.as_ref().filter(|site| site.pool() == Some(name))
             && nodes.contains(&left.node)
         {
-            let (volume, node, home, site) = (left.volume, left.node, left.home.clone(), site.clone());
+            let volume = left.volume;
+            let node = left.node;
+            let home = left.home.clone();
+            let site = site.clone();
             let path = pool::SitedReplica { volume, node, home, site }.path();
             text +=
                 &format!("; {} may be left on {}: remove it by hand", path.display(), state.node_label(node));

@@ -36,7 +36,8 @@ pub(crate) async fn reload(ops: &Arc<Operations>) -> Result<Reloaded, Refusal> {
         ops.events.record(None, NewEvent::new(EventKind::ReloadFailed, refusal.text.clone()));
     })?;
     // No `await` from here on: no replica is opened between the look at the activities and the change.
-    let (state, me) = (ops.state(), ops.config.id);
+    let state = ops.state();
+    let me = ops.config.id;
     let busy = Activities {
         replicas: ops.volumes.open_homes(),
         runs_service: state.services.runs_on(me).next().is_some(),
@@ -45,7 +46,8 @@ pub(crate) async fn reload(ops: &Arc<Operations>) -> Result<Reloaded, Refusal> {
     let Changes { applied, need_restart } = ops.config.apply(&file, &text, &busy);
     levels::configure(ops.config.log_levels.as_deref());
     applied.iter().filter_map(|key| key.strip_prefix("volume.")).for_each(|home| ops.volumes.relocate(home));
-    let (node, file) = (ops.config.name.clone(), ops.config.file.clone());
+    let node = ops.config.name.clone();
+    let file = ops.config.file.clone();
     let mut text = format!("{node} has read {} again", file.display());
     for (keys, what) in [(&applied, "Applied"), (&need_restart, "Not applied until the node restarts")] {
         if !keys.is_empty() {

@@ -20,7 +20,8 @@ use crate::events::NewEvent;
 
 /// Deletes a volume, or retires it if it has snapshots to keep.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.volume);
+    let state = ops.state();
+    let name = &request.volume;
     let record = find_volume(&state, name)?;
     let would = |text| Ok(Done { size: Some(record.geometry.size()), ..done(&ops.cluster, record.id, text) });
     if record.copy_job().is_some() && request.dry_run {

@@ -87,7 +87,8 @@ pub(crate) async fn change(
 /// Checks a request early, so that its refusal has a specific [`RefusalKind`].
 fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(), Refusal> {
     check_level(state, Level::SERVICES, "run services")?;
-    let (services, whole) = (&state.services, base_name(name));
+    let services = &state.services;
+    let whole = base_name(name);
     if whole != name && services.every_node.contains_key(whole) {
         let text = format!(
             "{name} is a part of service {whole}; name that service. Its `nodes` can leave a node out"

@@ -115,7 +115,8 @@ pub(super) async fn ask_others(
 /// The nodes are polled meanwhile, because a report from before a failover does not fit the cluster state after it.
 pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> StatusView {
     let wait = wait.clamp(STATUS_CALL_TIMEOUT, WAIT_TIMEOUT_MAX);
-    let (give_up, others) = (Instant::now() + wait, others(&ops.cluster));
+    let give_up = Instant::now() + wait;
+    let others = others(&ops.cluster);
     let question = |of, pause| {
         let ops = Arc::clone(ops);
         async move {
@@ -163,9 +164,12 @@ async fn merged(
     answers.insert(ops.config.id, own);
     // Read the state last: changes that the answers show may have been applied here meanwhile.
     let state = ops.state();
-    let (name, leader) = (ops.config.name.clone(), ops.cluster.control.leader());
-    let (voters, scope) = (ops.cluster.control.settled_voters(), scope.clone());
-    let (me, now) = (ops.cluster.me(), wall_seconds());
+    let name = ops.config.name.clone();
+    let leader = ops.cluster.control.leader();
+    let voters = ops.cluster.control.settled_voters();
+    let scope = scope.clone();
+    let me = ops.cluster.me();
+    let now = wall_seconds();
     let is_long = matches!(scope, Scope::All) && state.has_many_volumes();
     let merge = move || {
         let said: Vec<_> = answers.iter().map(|(node, own)| (*node, None, own.has_lease, own)).collect();
@@ -221,7 +225,8 @@ async fn complete(
     }
     view.hosts = ops.heartbeats.view(&sight.state);
     view.tls.shared_certificates.extend(ops.senders.view(&sight.state));
-    let (losses, state) = (ops.foresight.losses(&sight).await, sight.state);
+    let losses = ops.foresight.losses(&sight).await;
+    let state = sight.state;
     let is_long = state.has_many_volumes();
     let judge = move || {
         let open = state.findings.open.iter();

@@ -62,7 +62,8 @@ async fn standings(ops: &Operations, state: &ClusterState, scope: &Scope) -> BTr
     let cluster = &ops.cluster;
     let of_report =
         |(id, own): (_, OwnReplicas)| (id, NodeStanding { run: own.run, has_lease: own.has_lease, own });
-    let (mut answers, mut asked) = (BTreeMap::new(), Vec::from_iter(state.nodes.keys().copied()));
+    let mut answers = BTreeMap::new();
+    let mut asked = Vec::from_iter(state.nodes.keys().copied());
     // The report of an earlier release lacks the incarnation, and the first release has only that report.
     if state.level < Level::MANY_VOLUMES {
         let calls = asked.drain(..).map(|id| (id, id, calls::Standing {})).collect();
@@ -90,7 +91,8 @@ async fn standings(ops: &Operations, state: &ClusterState, scope: &Scope) -> BTr
 
 impl Handler<calls::Standing> for Operations {
     async fn handle(self: &Arc<Self>, _: calls::Standing) -> Result<Box<NodeStanding>, Refusal> {
-        let (run, has_lease) = (Some(self.cluster.incarnation()), Some(self.cluster.has_lease()));
+        let run = Some(self.cluster.incarnation());
+        let has_lease = Some(self.cluster.has_lease());
         Ok(Box::new(NodeStanding { run, has_lease, own: self.own_replicas() }))
     }
 }

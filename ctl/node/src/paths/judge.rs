@@ -29,9 +29,11 @@ struct Path {
 
 impl Path {
     fn answer(&mut self) {
-        (self.misses, self.answers) = (0, self.answers.saturating_add(1));
+        self.misses = 0;
+        self.answers = self.answers.saturating_add(1);
         if self.is_down && self.answers >= self.probation {
-            (self.is_down, self.answers) = (false, 0);
+            self.is_down = false;
+            self.answers = 0;
         }
     }
 
@@ -39,7 +41,8 @@ impl Path {
         self.misses = self.misses.saturating_add(1);
         if !self.is_down && self.misses >= MISSES_MAX {
             let doubled = if self.answers < RELAPSE_ANSWERS { self.probation * 2 } else { 0 };
-            (self.is_down, self.probation) = (true, doubled.clamp(PROBATION.0, PROBATION.1));
+            self.is_down = true;
+            self.probation = doubled.clamp(PROBATION.0, PROBATION.1);
         }
         if self.is_down && self.misses >= UNSTEADY_MISSES {
             self.answers = 0;

@@ -47,7 +47,8 @@ impl Paths {
 
     /// The NBD address of a node: its own, unless the control plane finds the path to that host down.
     pub(crate) fn nbd_address(&self, node: NodeId, addrs: &NodeAddrs) -> String {
-        let (nbd, routes) = (&addrs.nbd, self.0.borrow());
+        let nbd = &addrs.nbd;
+        let routes = self.0.borrow();
         let is_dead = routes.get(&(node, Carries::Control)).is_some_and(|route| {
             let unused = route.paths()[usize::from(!route.uses_fallback)];
             let is_out = matches!(unused.state, PathState::Down | PathState::Returning);
@@ -118,7 +119,9 @@ mod tests {
     #[test]
     fn a_service_reaches_the_primary_over_the_path_that_works() {
         use PathState::{Down, Returning, Silent, Up};
-        let (paths, nbd, second) = (Paths::default(), "10.0.0.2:10809".into(), "10.1.0.2".into());
+        let paths = Paths::default();
+        let nbd = "10.0.0.2:10809".into();
+        let second = "10.1.0.2".into();
         let addrs = NodeAddrs { control: FIRST.into(), peer: String::new(), nbd, second };
         assert_eq!(paths.nbd_address(NODE, &addrs), "10.0.0.2:10809");
         for (states, network) in [

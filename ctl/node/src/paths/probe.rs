@@ -150,7 +150,8 @@ fn needed(mut old: Probed, me: NodeId, state: &ClusterState, control: &Control) 
 /// Keeps `paths` up to date until the task is dropped. While no other node has a second address, it wakes only when the
 /// cluster state changes.
 pub(crate) async fn run(paths: Paths, me: NodeId, control: Control, events: Arc<EventLog>) {
-    let (mut states, mut routes) = (control.cluster_state(), Probed::new());
+    let mut states = control.cluster_state();
+    let mut routes = Probed::new();
     states.mark_changed();
     for round in 0u64.. {
         let mut has_news = states.has_changed().unwrap_or(false);

@@ -94,7 +94,8 @@ impl Dialer {
                 // Dials that were under way together do not lengthen the pause.
                 let factor = if probe.is_some() { 2 } else { 1 };
                 let pause = last.as_ref().map_or(REDIAL_INTERVAL_MIN, |last| last.pause * factor);
-                let (pause, reason) = (pause.min(REDIAL_INTERVAL_MAX), error.to_string());
+                let pause = pause.min(REDIAL_INTERVAL_MAX);
+                let reason = error.to_string();
                 let news = last.is_none_or(|last| last.reason != reason).then(|| reason.clone());
                 *silence = Some(Silence { next: Instant::now() + pause, pause, reason });
                 Err(DialError::Unanswered(news))
@@ -123,11 +124,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_node_is_tried_by_one_volume_at_a_time_and_then_gets_all() {
-        let (dialer, back) = (Dialer::new(Handle::current()), Instant::now() + Duration::from_secs(10));
+        let dialer = Dialer::new(Handle::current());
+        let back = Instant::now() + Duration::from_secs(10);
         let counts = Arc::<[AtomicUsize; 3]>::default();
         let mut volumes = JoinSet::new();
         for _ in 0..1000 {
-            let (dialer, counts) = (Arc::clone(&dialer), Arc::clone(&counts));
+            let dialer = Arc::clone(&dialer);
+            let counts = Arc::clone(&counts);
             volumes.spawn(async move {
                 let [failed, told, under_way] = &*counts;
                 let dial = || async {
@@ -143,7 +146,8 @@ mod tests {
             });
         }
         volumes.join_all().await;
-        let (failed, told) = (counts[0].load(Relaxed), counts[1].load(Relaxed));
+        let failed = counts[0].load(Relaxed);
+        let told = counts[1].load(Relaxed);
         assert!(failed < HANDSHAKES_MAX + 25 && told == 1, "{failed} dials, {told} lines");
         assert!(back.elapsed() < Duration::from_secs(2), "in the test's paused time");
     }

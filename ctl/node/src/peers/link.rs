@@ -20,7 +20,8 @@ pub(super) fn dialer(
     local: &LocalEnd,
     to: NodeId,
 ) -> DialLink {
-    let (runtime, hello) = (tokio::runtime::Handle::current(), Hello::new(local, to).for_link());
+    let runtime = tokio::runtime::Handle::current();
+    let hello = Hello::new(local, to).for_link();
     let parts = (Arc::clone(trust), volume.clone(), address.to_owned());
     Box::new(move || {
         let (trust, volume, address) = parts.clone();

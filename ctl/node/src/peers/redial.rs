@@ -103,7 +103,8 @@ impl DialerState {
                 Ok((established, socket, copy)) => {
                     let is_plain = matches!(socket.protection, Protection::None);
                     self.hand_over(established, socket, &chosen.address);
-                    (pause, refused) = (REDIAL_INTERVAL_MIN, None);
+                    pause = REDIAL_INTERVAL_MIN;
+                    refused = None;
                     let successor = copy.as_ref().filter(|_| replaces);
                     replaces = tokio::select! {
                         () = end_of_session(&lost, successor) => false,
@@ -198,8 +199,8 @@ impl DialerState {
 async fn end_of_session(lost: &Notify, successor: Option<&OwnedFd>) {
     lost.notified().await;
     let is_open = |socket: &OwnedFd| {
-        let (mut asked, at_once) =
-            ([PollFd::new(socket, PollFlags::RDHUP)], Timespec { tv_sec: 0, tv_nsec: 0 });
+        let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
+        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         poll(&mut asked, Some(&at_once)) == Ok(0)
     };
     while successor.is_some_and(is_open) {

@@ -102,7 +102,8 @@ pub(super) async fn greet(
 /// Accepts sessions until the task is dropped.
 pub(crate) async fn accept(listener: TcpListener, trust: Arc<Trust>, gate: Arc<dyn PeerGate>) {
     listener::accept(listener, |socket, from| {
-        let (trust, gate) = (Arc::clone(&trust), Arc::clone(&gate));
+        let trust = Arc::clone(&trust);
+        let gate = Arc::clone(&gate);
         async move {
             let answered = timeout(HANDSHAKE_TIMEOUT, answer(socket, from, &trust, gate.as_ref())).await;
             match answered.unwrap_or(Err(SessionError::Timeout)) {
@@ -135,7 +136,8 @@ async fn answer(
     if !may_speak(None) {
         return Ok(());
     }
-    let (mut bytes, stream) = ([0; HELLO_LEN], link.stream());
+    let mut bytes = [0; HELLO_LEN];
+    let stream = link.stream();
     stream.read_exact(&mut bytes).await?;
     let hello = Hello::decode(&bytes)?;
     if !may_speak(Some(hello.node)) {

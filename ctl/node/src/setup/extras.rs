@@ -38,7 +38,8 @@ impl Extras {
             anyhow::anyhow!("{why}. Nothing was set up; see docs/how-to/services.md#prepare-the-nodes")
         })?;
         let mut made = set_up()?;
-        let (config, node) = (config::load(file)?, &made.node);
+        let config = config::load(file)?;
+        let node = &made.node;
         if let Some(choice) = watchdog {
             let lines = watchdog::prepare(&config, &choice).with_context(|| {
                 format!("{node} is set up, but you have to prepare it for services by hand (docs/how-to/services.md)")

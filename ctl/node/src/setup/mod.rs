@@ -153,8 +153,8 @@ fn check_own_for(flag: &str, listen: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     let address = Address::on(listen, PORTS[0])?;
-    let (host, advice) =
-        (address.host(), format!("give {flag} one of the addresses that `ip -brief address` shows"));
+    let host = address.host();
+    let advice = format!("give {flag} one of the addresses that `ip -brief address` shows");
     if host != host_name() && Path::new("/sys/class/net").join(host).exists() {
         bail!("{host} is an interface; {advice}");
     }

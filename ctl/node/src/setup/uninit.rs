@@ -18,7 +18,8 @@ use crate::peers::tls::files::Files;
 /// # Errors
 /// The node runs, holds a replica, or still belongs to a cluster with others; a file cannot be removed.
 pub fn uninit(config: &NodeConfig, force: bool) -> anyhow::Result<String> {
-    let (name, keys) = (&config.name, Files::of(&config.dir));
+    let name = &config.name;
+    let keys = Files::of(&config.dir);
     let _lock = config.dir.exists().then(|| DirLock::take(&config.dir, PID_FILE, "uninit")).transpose()?;
     if let Some(meta) = metadata(config)?.first() {
         let advice = if keys.is_retired() {
@@ -44,7 +45,8 @@ pub fn uninit(config: &NodeConfig, force: bool) -> anyhow::Result<String> {
     let remark = extras::undo(config)?;
     keys.remove()?;
     join::remove_store(&config.dir)?;
-    let (file, old) = (config.file.display(), durable::with_suffix(&config.file, ".old"));
+    let file = config.file.display();
+    let old = durable::with_suffix(&config.file, ".old");
     durable::rename(&config.file, &old).with_context(|| format!("cannot rename {file}"))?;
     let mut text =
         format!("this machine has no node any more; the config of {name} is {} now{remark}", old.display());

@@ -35,7 +35,8 @@ fn boot_file(config: &NodeConfig) -> (PathBuf, &'static str) {
 
 /// Lets the node run services with this watchdog. Returns what the operator should know.
 pub(super) fn prepare(config: &NodeConfig, choice: &WatchdogChoice) -> Result<Vec<String>> {
-    let (name, device) = (&config.name, &choice.device);
+    let name = &config.name;
+    let device = &choice.device;
     if config.services.as_ref().is_some_and(|own| own.watchdog.as_ref() != Some(&device.path)) {
         return Ok(vec![format!("{} has a [services] section already, which stays", config.file.display())]);
     }

@@ -111,7 +111,9 @@ mod tests {
 
     #[test]
     fn a_creation_is_left_alone_until_it_is_undone_or_committed() {
-        let (creations, one, two) = (Creations::default(), VolumeId(7), VolumeId(8));
+        let creations = Creations::default();
+        let one = VolumeId(7);
+        let two = VolumeId(8);
         assert_eq!(creations.begin(one, "db"), Ok(()));
         assert_eq!(creations.begin(one, "db"), Ok(()), "asked again");
         assert!(creations.check_idle(one).unwrap_err().to_string().contains("under way"));
@@ -124,7 +126,8 @@ mod tests {
 
     #[test]
     fn a_late_step_of_a_creation_that_was_undone_finds_out() {
-        let (creations, one) = (Creations::default(), VolumeId(7));
+        let creations = Creations::default();
+        let one = VolumeId(7);
         creations.begin(one, "db").unwrap();
         assert_eq!(creations.check_wanted(one, "db"), Ok(()));
         creations.undo(one);

@@ -48,11 +48,13 @@ impl Volumes {
         let stopping = self.cluster.is_stopping();
         let may_open = self.may_open(state);
         self.creations.follow(state);
-        let (mut followed, mut slots) = (lock(&self.followed), self.lock());
+        let mut followed = lock(&self.followed);
+        let mut slots = self.lock();
         let mut concerned = std::mem::take(&mut followed.outgoing);
         concerned.extend(changed);
         if (followed.may_open, followed.level) != (may_open, state.level) {
-            (followed.may_open, followed.level) = (may_open, state.level);
+            followed.may_open = may_open;
+            followed.level = state.level;
             concerned.extend(state.volumes.keys());
         }
         for id in concerned {
@@ -121,7 +123,8 @@ impl Volumes {
 
     /// Drops the entry of a replica whose files are gone. Opens a new replica if the volume has one here again.
     pub(super) fn forget(self: &Arc<Self>, id: VolumeId) {
-        let (state, mut slots) = (self.cluster.state(), self.lock());
+        let state = self.cluster.state();
+        let mut slots = self.lock();
         slots.remove(&id);
         let record = state.volumes.get(&id).filter(|v| v.replica(self.cluster.config.id).is_some());
         if let Some(record) = record.filter(|_| self.may_open(&state)) {
@@ -130,8 +133,11 @@ impl Volumes {
     }
 
     fn begin_opening(self: &Arc<Self>, slots: &mut Slots, record: &VolumeRecord) {
-        let (name, home) = (record.name.clone(), record.file_stem().to_owned());
-        let (phase, failed, obstacle) = (SlotPhase::Opening, None, None);
+        let name = record.name.clone();
+        let home = record.file_stem().to_owned();
+        let phase = SlotPhase::Opening;
+        let failed = None;
+        let obstacle = None;
         slots.insert(record.id, ReplicaEntry { name, home, phase, failed, obstacle });
         task::spawn(Arc::clone(self).open(record.id, Opening::AsFound));
     }
@@ -157,7 +163,8 @@ impl Volumes {
         tracing::info!(volume = slot.name, "no replica here any more; stopping");
         running.end();
         running.pump.abort();
-        let (name, home) = (slot.name.clone(), slot.home.clone());
+        let name = slot.name.clone();
+        let home = slot.home.clone();
         task::spawn(Arc::clone(self).remove_files(id, name, home, running.handle));
         true
     }

@@ -46,9 +46,12 @@ impl Volumes {
 
     /// Measures now.
     pub(crate) async fn measure(self: &Arc<Self>) -> Capacity {
-        let (turn, this) = (Arc::clone(&self.gauge.turn).lock_owned().await, Arc::clone(self));
+        let turn = Arc::clone(&self.gauge.turn).lock_owned().await;
+        let this = Arc::clone(self);
         let measuring = task::spawn_blocking(move || {
-            let (_turn, state, config) = (turn, this.cluster.state(), &this.cluster.config);
+            let _turn = turn;
+            let state = this.cluster.state();
+            let config = &this.cluster.config;
             let pools: Vec<_> =
                 state.pools.of(config.id).map(|(name, b)| (name.clone(), b.clone())).collect();
             let here = state.volumes.values().filter(|volume| volume.replica(config.id).is_some());
@@ -59,7 +62,8 @@ impl Volumes {
                     Some(sited) => (sited.path(), sited.site.pool().map(String::from)),
                     None => (this.known_place(volume).place.paths().data.clone(), None),
                 };
-                let (id, size) = (volume.id, volume.geometry.size());
+                let id = volume.id;
+                let size = volume.geometry.size();
                 let is_open = volume.member(config.id).is_some() && this.handle(id).is_some();
                 let replica = Occupant { volume: id, size, path, pool, is_store: false, is_open };
                 let store = volume.geometry.store().map(|store| {

@@ -376,7 +376,8 @@ impl Volumes {
         let view = state.config_view(id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let record = state.volumes.get(&id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let name = record.name.clone();
-        let (me, os_boot) = (self.cluster.me(), self.os_boot);
+        let me = self.cluster.me();
+        let os_boot = self.os_boot;
         let files = self.descriptors.take(descriptors::of_replica(
             &record.geometry,
             record.replicas.len(),
@@ -385,7 +386,8 @@ impl Volumes {
         let given_up = lock(&self.given_up).remove(&id);
         let provided = self.provide(id, record.file_stem(), given_up).await?;
         let place = self.place(record);
-        let (noted, compares) = (state.written(id, me.node), self.compares.load(Ordering::Relaxed));
+        let noted = state.written(id, me.node);
+        let compares = self.compares.load(Ordering::Relaxed);
         let neighbours = self.neighbours(record.file_stem());
         let opened = self
             .open_in_turn(move || {
@@ -420,7 +422,8 @@ impl Volumes {
             .await
             .map_err(|e| anyhow::anyhow!("opening its files panicked: {e}"))?;
         let mut opened = opened?;
-        let (nature, count) = (opened.nature, Arc::clone(&opened.write_count));
+        let nature = opened.nature;
+        let count = Arc::clone(&opened.write_count);
         for note in &opened.notes {
             self.events.record(Some(&name), NewEvent::new(EventKind::Opened, note.clone()));
         }
@@ -458,7 +461,8 @@ impl Volumes {
         );
         let pump =
             task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), ticket, from_volume));
-        let (pump, _place) = (pump.abort_handle(), self.places.pin(id));
+        let pump = pump.abort_handle();
+        let _place = self.places.pin(id);
         Ok(RunningReplica { handle, nature, count, _place, _files: files, sessions: redial, pump })
     }
 

@@ -127,9 +127,12 @@ impl Volumes {
 
     /// The volumes with a replica here, and the paths of their files, except the volume whose files are named `home`.
     pub(crate) fn neighbours(&self, home: &str) -> Neighbours {
-        let (cluster, places, home) = (Arc::clone(&self.cluster), Arc::clone(&self.places), home.to_owned());
+        let cluster = Arc::clone(&self.cluster);
+        let places = Arc::clone(&self.places);
+        let home = home.to_owned();
         Neighbours::new(move |paths| {
-            let (state, config) = (cluster.state(), config_of(&cluster));
+            let state = cluster.state();
+            let config = config_of(&cluster);
             let volumes: Vec<_> = match paths.map(|paths| places.suspects(config, &state, paths)) {
                 Some(suspects) => suspects.iter().filter_map(|id| state.volumes.get(id)).collect(),
                 None => state.volumes.values().collect(),
@@ -157,7 +160,8 @@ mod tests {
             let id = VolumeId(number);
             state.volumes.insert(id, VolumeRecord { id, name: format!("v{number}"), ..record() });
         }
-        let (state, places) = (Arc::new(state), Arc::new(Places::default()));
+        let state = Arc::new(state);
+        let places = Arc::new(Places::default());
         let suspects = |state, name: &str| {
             let path = config.volume_paths(name).0;
             let found = places.suspects(config, state, [&path, Path::new("/nowhere")]);

@@ -110,7 +110,9 @@ impl Volumes {
 
     /// Fails unless the existing files are the replica's own, and suit `old_copy`.
     async fn check_files(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
-        let (id, place, neighbours) = (record.id, self.place(record), self.neighbours(record.file_stem()));
+        let id = record.id;
+        let place = self.place(record);
+        let neighbours = self.neighbours(record.file_stem());
         let is_made = self.sited(&self.cluster.state(), id).is_some_and(|replica| replica.site.is_lvm());
         let looking = task::spawn_blocking(move || {
             files::check_own(&place, id, &neighbours)?;

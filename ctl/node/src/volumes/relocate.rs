@@ -21,7 +21,8 @@ impl Volumes {
     pub(crate) fn relocate(self: &Arc<Self>, home: &str) {
         // An operator who agreed to overwrite a disk meant the disk that the section named before.
         lock(&self.given_up).clear();
-        let (volumes, home) = (Arc::clone(self), home.to_owned());
+        let volumes = Arc::clone(self);
+        let home = home.to_owned();
         task::spawn(async move { volumes.open_again(&home, Opening::AsFound).await });
     }
 }

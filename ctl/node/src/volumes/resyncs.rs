@@ -114,7 +114,8 @@ impl Books {
         let mut new = Answers::default();
         for (volume, replica) in &mut self.replicas {
             let Some(record) = state.volumes.get(volume) else { continue };
-            let (meters, mut durations) = (replica.handle.meters(), Durations::default());
+            let meters = replica.handle.meters();
+            let mut durations = Durations::default();
             [&meters.reads, &meters.writes, &meters.flushes].iter().for_each(|h| durations.add(&h.read()));
             let answers = Answers::of(&durations, record.settings.resync_latency_budget);
             new.all += answers.all.saturating_sub(replica.answers.all);
@@ -160,7 +161,8 @@ impl Resyncs {
 
     /// The shares that the node `source` may use for its resyncs to this node.
     pub(crate) fn room_for(&self, source: NodeId) -> u32 {
-        let (now, mut books) = (boot_time(), lock(&self.books));
+        let now = boot_time();
+        let mut books = lock(&self.books);
         books.budget.note_source(now, source);
         self.changed.notify_one();
         let sends = !books.queue.is_empty();
@@ -173,12 +175,14 @@ impl Resyncs {
             self.changed.notified().await;
             // What clients saw before this resync says nothing about it.
             lock(&self.books).count_answers(&cluster.state());
-            let (mut adjust_at, mut ask_at) = (boot_time().after(ADJUST_INTERVAL), boot_time());
+            let mut adjust_at = boot_time().after(ADJUST_INTERVAL);
+            let mut ask_at = boot_time();
             loop {
                 let now = boot_time();
                 if adjust_at <= now {
                     adjust_at = now.after(ADJUST_INTERVAL);
-                    let (state, mut books) = (cluster.state(), lock(&self.books));
+                    let state = cluster.state();
+                    let mut books = lock(&self.books);
                     let answers = books.count_answers(&state);
                     books.budget.adjust(answers);
                 }

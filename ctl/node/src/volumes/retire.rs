@@ -37,7 +37,8 @@ impl Volumes {
     ) {
         let has_stopped =
             task::spawn_blocking(move || replica.wait_stopped(STOP_TIMEOUT)).await.unwrap_or(false);
-        let (this, stem) = (Arc::clone(&self), home.clone());
+        let this = Arc::clone(&self);
+        let stem = home.clone();
         let retire = move || this.clear_unplaced(id, &stem).map_err(|error| error.to_string());
         let removed = async {
             if !has_stopped {

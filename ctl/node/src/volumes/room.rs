@@ -62,7 +62,8 @@ impl Volumes {
     /// The volumes whose replica here has failed for lack of space, and is no member. The in-sync set may still name an
     /// earlier incarnation of this node.
     fn without_room(&self) -> Vec<VolumeId> {
-        let (state, me) = (self.cluster.state(), self.cluster.me());
+        let state = self.cluster.state();
+        let me = self.cluster.me();
         let is_outside =
             |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| !volume.in_sync.contains(&me));
         let volumes = self.lock();
@@ -83,9 +84,10 @@ impl Volumes {
     async fn has_room(&self, id: VolumeId) -> bool {
         let state = self.cluster.state();
         let Some(volume) = state.volumes.get(&id) else { return false };
-        let (place, size) = (self.place(volume), volume.geometry.size());
-        let (store, store_place) =
-            (volume.geometry.store(), self.store_place(&state, volume, Neighbours::default()));
+        let place = self.place(volume);
+        let size = volume.geometry.size();
+        let store = volume.geometry.store();
+        let store_place = self.store_place(&state, volume, Neighbours::default());
         let looking = task::spawn_blocking(move || {
             let paths = place.paths();
             let fits =

@@ -67,7 +67,8 @@ impl SiteWork {
 impl Volumes {
     /// This node's replica of a volume, if a command has placed it.
     pub(crate) fn sited(&self, state: &ClusterState, volume: VolumeId) -> Option<SitedReplica> {
-        let (node, placement) = (self.cluster.config.id, state.pools.placed.get(&volume)?);
+        let node = self.cluster.config.id;
+        let placement = state.pools.placed.get(&volume)?;
         let site = placement.sites.get(&node)?.clone();
         Some(SitedReplica { volume, node, home: placement.home.clone(), site })
     }
@@ -87,7 +88,8 @@ impl Volumes {
         self: &Arc<Self>,
         step: impl FnOnce(&Self, &ClusterState) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, FilesError> {
-        let (turn, this) = (Arc::clone(&self.site_work.turn).lock_owned().await, Arc::clone(self));
+        let turn = Arc::clone(&self.site_work.turn).lock_owned().await;
+        let this = Arc::clone(self);
         let done = task::spawn_blocking(move || {
             let _turn = turn;
             step(&this, &this.cluster.state())
@@ -132,7 +134,8 @@ impl Volumes {
         new: &NewVolume,
         step: impl FnOnce(SitedReplica, Provided) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, FilesError> {
-        let (id, size) = (new.id, new.geometry.size());
+        let id = new.id;
+        let size = new.geometry.size();
         self.in_turn(move |this, state| {
             let replica = this.sited(state, id).filter(|_| !state.volumes.contains_key(&id));
             let replica = replica.ok_or_else(|| FilesError::Unfit("this creation was given up".into()))?;
@@ -151,7 +154,9 @@ impl Volumes {
         let mut firsts = lock(&self.site_work.firsts);
         let zeroing = firsts.entry(new.id).or_insert_with(|| {
             let zeroing = Arc::<Zeroing>::default();
-            let (this, new, shared) = (Arc::clone(self), new.clone(), Arc::clone(&zeroing));
+            let this = Arc::clone(self);
+            let new = new.clone();
+            let shared = Arc::clone(&zeroing);
             task::spawn(async move {
                 let end = this.zero(&new, Arc::clone(&shared)).await;
                 shared.end.get_or_init(|| end);
@@ -165,7 +170,8 @@ impl Volumes {
     }
 
     async fn zero(self: Arc<Self>, new: &NewVolume, zeroing: Arc<Zeroing>) -> Result<(), Refusal> {
-        let (replica, size) = (self.with_first(new, |replica, _| Ok(replica)).await?, new.geometry.size());
+        let replica = self.with_first(new, |replica, _| Ok(replica)).await?;
+        let size = new.geometry.size();
         let zeroed = task::spawn_blocking(move || {
             replica.zero(size, |done| {
                 zeroing.done.store(done, Ordering::Relaxed);
@@ -222,12 +228,14 @@ impl Volumes {
 
     /// The volumes and file stems of the leftovers that nothing here uses any more.
     fn idle_leftovers(&self) -> Vec<(VolumeId, String)> {
-        let (state, me) = (self.cluster.state(), self.cluster.me());
+        let state = self.cluster.state();
+        let me = self.cluster.me();
         // A state from before the start of this process may name a leftover that has become a replica again.
         if !state.is_newest(me) {
             return Vec::new();
         }
-        let (slots, firsts) = (self.lock(), lock(&self.site_work.firsts));
+        let slots = self.lock();
+        let firsts = lock(&self.site_work.firsts);
         let is_idle = |id| !slots.contains_key(id) && firsts.get(id).is_none_or(|z| z.end.get().is_some());
         let mine = state.pools.leftovers.iter().filter(|left| left.node == me.node && is_idle(&left.volume));
         mine.map(|left| (left.volume, left.home.clone())).collect()
@@ -277,7 +285,8 @@ impl Volumes {
     pub(crate) async fn follow_sites(self: Arc<Self>) {
         while !self.cluster.is_stopping() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (state, work) = (self.cluster.state(), &self.site_work);
+            let state = self.cluster.state();
+            let work = &self.site_work;
             let has_site = |id: &VolumeId| state.pools.site(*id, self.cluster.config.id).is_some();
             let is_left = |id: &VolumeId| state.pools.leftover(*id, self.cluster.config.id).is_some();
             let is_reserved = |id: &VolumeId| has_site(id) && !state.volumes.contains_key(id);

@@ -33,10 +33,12 @@ impl Volumes {
             }
         }
         let limit = STOP_TIMEOUT + STOP_TIMEOUT_EACH * u32::try_from(running.len()).unwrap_or(u32::MAX);
-        let (end, lanes) = (Instant::now() + limit, running.len().min(SEALING_MAX));
+        let end = Instant::now() + limit;
+        let lanes = running.len().min(SEALING_MAX);
         let left = Arc::new(Mutex::new(running.into_iter()));
         let lane = |_| {
-            let (left, config) = (Arc::clone(&left), Arc::clone(&self.cluster.config));
+            let left = Arc::clone(&left);
+            let config = Arc::clone(&self.cluster.config);
             task::spawn_blocking(move || {
                 let mut late = Vec::new();
                 for (id, name, home, handle) in std::iter::from_fn(|| lock(&left).next()) {

@@ -24,7 +24,8 @@ type Sight = (StoreNeed, Option<(u64, u64, u64)>);
 
 /// What a volume needs of the store of its replica on `node`.
 pub(super) fn need_of(volume: &VolumeRecord, node: NodeId) -> StoreNeed {
-    let (id, is_in_sync) = (volume.geometry.store().map(|store| store.id), volume.member(node).is_some());
+    let id = volume.geometry.store().map(|store| store.id);
+    let is_in_sync = volume.member(node).is_some();
     StoreNeed { id, is_in_sync, has_others: volume.replicas.len() > 1 }
 }
 

@@ -113,7 +113,8 @@ impl Verifications {
     /// Writes the volume's record to its file, or removes the file if there is no record.
     pub(crate) async fn save(&self, volume: VolumeId) {
         let saving = Arc::clone(&self.saving).lock_owned().await;
-        let (dir, record) = (self.dir.clone(), self.get(volume));
+        let dir = self.dir.clone();
+        let record = self.get(volume);
         let write = move || {
             let path = dir.join(format!("{volume}.json"));
             let written = record.map_or_else(|| durable::remove(&path), |record| write(&dir, &path, &record));
@@ -143,7 +144,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_newest_record_outlives_the_process_and_a_damaged_one_is_passed_over() {
-        let (dir, volume) = (tempfile::tempdir().unwrap(), VolumeId(u128::MAX));
+        let dir = tempfile::tempdir().unwrap();
+        let volume = VolumeId(u128::MAX);
         let record =
             |version| VerifyRecord { volume, version, run: VerifyRun::new(None, 4096, 5), last: None };
         let all = Verifications::load(dir.path());

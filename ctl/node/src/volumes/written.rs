@@ -87,7 +87,9 @@ impl Volumes {
     /// Submits counts of metadata writes. Returns true if the cluster accepted them.
     async fn note(&self, replicas: Vec<(VolumeId, Written)>) -> bool {
         let submit = |some: &[_]| {
-            let (control, by, replicas) = (self.cluster.control.clone(), self.cluster.me(), some.to_vec());
+            let control = self.cluster.control.clone();
+            let by = self.cluster.me();
+            let replicas = some.to_vec();
             async move { control.submit(ClusterOp::Wrote { by, replicas }).await.is_ok() }
         };
         let notes: Vec<_> = replicas.chunks(REPLICAS_PER_NOTE_MAX).map(submit).collect();
@@ -95,7 +97,8 @@ impl Volumes {
     }
 
     fn not_noted(&self) -> Vec<(VolumeId, Written)> {
-        let (state, me) = (self.cluster.state(), self.cluster.me());
+        let state = self.cluster.state();
+        let me = self.cluster.me();
         if state.level < Level::REJOINING {
             return Vec::new();
         }

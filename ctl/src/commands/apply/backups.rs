@@ -7,7 +7,8 @@ use super::draft::Draft;
 use super::step::Step;
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
-    let (wanted, now) = (draft.wanted, &draft.present.setup);
+    let wanted = draft.wanted;
+    let now = &draft.present.setup;
     draft.target.plans = draft.merged("backup", &now.plans, wanted.plans.clone());
     for name in now.plans.keys().filter(|name| draft.options.deletes && !wanted.plans.contains_key(*name)) {
         draft.step(Step::Change(BackupUnplan { name: name.clone() }.into()));

@@ -120,7 +120,8 @@ fn allowed(clients: &BTreeMap<String, Client>, volume: &str) -> BTreeMap<String,
 }
 
 fn check_new(draft: &mut Draft<'_>, name: &str, client: &Client, dir: &Path) {
-    let (status, path) = (&draft.present.status, ["client", name]);
+    let status = &draft.present.status;
+    let path = ["client", name];
     if !status.tls.on {
         draft.places.wrong(&path, "the cluster does not use TLS; run `blkrepl secure` first");
     }

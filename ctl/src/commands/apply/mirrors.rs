@@ -23,7 +23,8 @@ pub(super) fn check(draft: &mut Draft<'_>) {
 }
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
-    let (wanted, now) = (&draft.wanted.mirrors, &draft.present.setup.mirrors);
+    let wanted = &draft.wanted.mirrors;
+    let now = &draft.present.setup.mirrors;
     for (name, old) in now.iter().filter(|(name, _)| !wanted.contains_key(*name)) {
         // The files of release 0.4.0 have no mirrors, and must not delete them.
         if draft.options.deletes && draft.places.has(&["mirror"]) {
@@ -57,12 +58,16 @@ fn plan_one(draft: &mut Draft<'_>, name: &str, old: Option<&Mirror>, mut new: Mi
             draft.plan.report.notes.push(format!("mirror {name}: only its source changes its volumes"));
         }
         if old.is_standby || is_same {
-            (new.service, new.volumes) = (old.service.clone(), old.volumes.clone());
+            new.service = old.service.clone();
+            new.volumes = old.volumes.clone();
         }
-        (new.is_standby, new.alert_after_s) = (old.is_standby, new.alert_after_s.or(old.alert_after_s));
+        new.is_standby = old.is_standby;
+        new.alert_after_s = new.alert_after_s.or(old.alert_after_s);
     }
     let Mirror { service, volumes, every_s, alert_after_s, rate, .. } = new.clone();
-    let (every_s, mirror, path) = (every_s.unwrap_or(Mirror::EVERY_S), name.to_owned(), ["mirror", name]);
+    let every_s = every_s.unwrap_or(Mirror::EVERY_S);
+    let mirror = name.to_owned();
+    let path = ["mirror", name];
     let regroups = old.is_none_or(|old| (&old.service, &old.volumes) != (&service, &volumes));
     draft.need_level(&path, if regroups && old.is_some() { Level::MIRROR_CARE } else { Level::MIRRORS });
     service
@@ -81,9 +86,10 @@ fn plan_one(draft: &mut Draft<'_>, name: &str, old: Option<&Mirror>, mut new: Mi
             MirrorCreate { mirror, volumes, service, every_s, alert_after_s, rate: Some(rate) }.into(),
         ));
     } else if old != Some(&new) {
-        let (volumes, service) =
-            ((regroups && service.is_none()).then_some(volumes), service.filter(|_| regroups));
-        let (every_s, rate) = (Some(every_s), Some(rate));
+        let volumes = (regroups && service.is_none()).then_some(volumes);
+        let service = service.filter(|_| regroups);
+        let every_s = Some(every_s);
+        let rate = Some(rate);
         draft.step(Step::Change(
             MirrorSet { mirror, volumes, service, every_s, alert_after_s, rate, ..Default::default() }.into(),
         ));

@@ -28,7 +28,8 @@ fn completed(draft: &mut Draft<'_>, mut new: Settings, mut old: Settings) -> Opt
     let is_hidden = |secret: &Option<Secret>| secret.as_ref().is_some_and(|secret| secret.0 == HIDDEN);
     // A token is not sent to another URL unless the file says so.
     let same_webhook = new.webhook.is_none() || is_hidden(&new.webhook) || new.webhook == old.webhook;
-    let (has_login, mut lacking) = (new.smtp_user.is_some(), Vec::new());
+    let has_login = new.smtp_user.is_some();
+    let mut lacking = Vec::new();
     for ((key, new), (_, old)) in secrets(&mut new).into_iter().zip(secrets(&mut old)) {
         if is_hidden(new) {
             // The stand-in is valid for each key, so that the other keys can still be checked.

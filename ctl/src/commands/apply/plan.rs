@@ -24,7 +24,8 @@ impl Plan {
             ));
         }
         let plan = Self { report: Report::default(), trials: Vec::new(), steps: Vec::new() };
-        let (model, target) = (Model::of(present)?, Setup::default());
+        let model = Model::of(present)?;
+        let target = Setup::default();
         let now = &present.setup;
         let owners = owners::of(now);
         let mut draft = Draft { wanted, present, options, owners, places, model, target, plan };

@@ -57,7 +57,8 @@ fn limit(draft: &mut Draft<'_>) {
             if draft.present.status.feature_level < Level::SPECS.into() {
                 draft.places.wrong_in(&["pool", &pool], "limits work only once all nodes run this release");
             }
-            let (overbook_percent, warn_percent) = (Some(new.overbook_percent), Some(new.warn_percent));
+            let overbook_percent = Some(new.overbook_percent);
+            let warn_percent = Some(new.warn_percent);
             draft.step(Step::Change(PoolSet { pool, overbook_percent, warn_percent }.into()));
         }
     }
@@ -83,7 +84,9 @@ pub(super) fn check_booking(draft: &mut Draft<'_>) {
             let most =
                 draft.target.pool_limits.get(pool).and_then(|limits| limits.most_booked(room.size_bytes));
             if let Some(most) = most.filter(|most| after > before.max(*most)) {
-                let (name, after, most) = (&node.name, bytes(after), bytes(most));
+                let name = &node.name;
+                let after = bytes(after);
+                let most = bytes(most);
                 let why = format!("its volumes on {name} would add up to {after}, and its limit is {most}");
                 draft.places.wrong_in(&["pool", pool], why);
             }

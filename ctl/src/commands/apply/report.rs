@@ -83,7 +83,8 @@ impl Report {
         let tables = |setup| {
             sections(setup).into_iter().map(|one| (one.table(), one)).map(|(t, s)| ((s.kind, s.name), t))
         };
-        let (mut old, new): (BTreeMap<_, _>, Vec<_>) = (tables(old).collect(), tables(new).collect());
+        let mut old: BTreeMap<_, _> = tables(old).collect();
+        let new: Vec<_> = tables(new).collect();
         let mut pairs: Vec<_> = new.into_iter().map(|(id, new)| (old.remove(&id), Some(new), id)).collect();
         pairs.extend(old.into_iter().map(|(id, old)| (Some(old), None, id)));
         for (old, new, (kind, name)) in pairs {

@@ -10,7 +10,8 @@ use super::step::Step;
 
 /// Checks the risks, and accepts or withdraws all but the new ones of services and mirrors.
 pub(super) fn plan(draft: &mut Draft<'_>) {
-    let (wanted, now) = (&draft.wanted.accepted, &draft.present.setup.accepted);
+    let wanted = &draft.wanted.accepted;
+    let now = &draft.present.setup.accepted;
     draft.target.accepted.clone_from(wanted);
     for (kind, name) in wanted {
         let path = ["accept", kind.word()];

@@ -17,9 +17,10 @@ fn volumes_in(setup: &Setup, first: &str, schedule: &Schedule) -> Vec<String> {
 }
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
-    let (now, target) = (&draft.present.setup.schedules, draft.target.clone());
-    let (volumes, mut wanted) =
-        (|first: &str, schedule: &Schedule| volumes_in(&target, first, schedule), BTreeMap::new());
+    let now = &draft.present.setup.schedules;
+    let target = draft.target.clone();
+    let volumes = |first: &str, schedule: &Schedule| volumes_in(&target, first, schedule);
+    let mut wanted = BTreeMap::new();
     for (name, schedule) in &draft.wanted.schedules {
         schedule
             .service
@@ -66,7 +67,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         }
     }
     for (first, new) in wanted.iter().filter(|(first, new)| now.get(*first) != Some(*new)) {
-        let (path, volumes) = (["schedule", first.as_str()], volumes(first, new));
+        let path = ["schedule", first.as_str()];
+        let volumes = volumes(first, new);
         if draft.present.status.feature_level < u32::from(Level::SNAPSHOTS) {
             draft.places.wrong(&path, "the cluster can take snapshots only once all nodes run this release");
         }

@@ -63,11 +63,15 @@ fn start_order(services: &Services) -> Vec<String> {
 }
 
 pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
-    let (now, target) = (&draft.present.setup.services, draft.target.services.clone());
+    let now = &draft.present.setup.services;
+    let target = draft.target.services.clone();
     let times_change = draft.present.status.feature_level >= u32::from(Level::REJOINING);
-    let (mut stops, mut starts, mut resets) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut stops = Vec::new();
+    let mut starts = BTreeSet::new();
+    let mut resets = Vec::new();
     for view in &draft.present.status.services {
-        let (name, new) = (&view.name, target.get(&view.name));
+        let name = &view.name;
+        let new = target.get(&view.name);
         let Some(old) = now.get(name) else { continue };
         let is_rewritten = new.is_none_or(|new| !changes_while_running(&old.spec, &new.spec, times_change));
         let is_to_run = new.is_some_and(|new| !new.stopped);
@@ -115,7 +119,8 @@ fn changes_while_running(old: &ServiceSpec, new: &ServiceSpec, times_change: boo
     let mut same = ServiceSpec { nodes: new.nodes.clone(), restarts: new.restarts, ..old.clone() };
     same.snapshot.clone_from(&new.snapshot);
     if times_change {
-        (same.start_timeout_ms, same.stop_timeout_ms) = (new.start_timeout_ms, new.stop_timeout_ms);
+        same.start_timeout_ms = new.start_timeout_ms;
+        same.stop_timeout_ms = new.stop_timeout_ms;
     }
     same == *new
 }
@@ -154,7 +159,8 @@ fn action(name: String, action: ServiceAction) -> Step {
 /// Creates, updates and deletes the services, in an order that the model accepts.
 fn describe(draft: &mut Draft<'_>, now: &Services, target: &Services) {
     let specs = |all: &Services| all.iter().map(|(name, one)| (name.clone(), one.spec.clone())).collect();
-    let (mut have, want): (BTreeMap<String, ServiceSpec>, BTreeMap<_, _>) = (specs(now), specs(target));
+    let mut have: BTreeMap<String, ServiceSpec> = specs(now);
+    let want: BTreeMap<_, _> = specs(target);
     let mut parted = BTreeSet::new();
     loop {
         let names: BTreeSet<String> = have.keys().chain(want.keys()).cloned().collect();
@@ -210,7 +216,9 @@ fn turn(
 }
 
 fn start(draft: &mut Draft<'_>, target: &Services, starts: &BTreeSet<String>) {
-    let (mut services, mut awaited, mut down) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut services = Vec::new();
+    let mut awaited = Vec::new();
+    let mut down = BTreeSet::new();
     for name in start_order(target) {
         let service = &target[&name];
         let missing = service.spec.after.iter().find(|first| down.contains(*first));

@@ -26,8 +26,8 @@ pub(super) fn plan(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume
     if size != had {
         resize(draft, name, had, size);
     }
-    let (path, can_grow) =
-        (["volume", name, "snapshot_limit"], draft.present.status.feature_level >= u32::from(Level::STORE_2));
+    let path = ["volume", name, "snapshot_limit"];
+    let can_grow = draft.present.status.feature_level >= u32::from(Level::STORE_2);
     let follows = match old.snapshot_limit.unwrap_or(had) {
         _ if size == 0 && had > 0 => 0,
         0 if had == 0 => size,

@@ -42,7 +42,8 @@ pub(super) fn try_out(invocation: &Invocation, trial: &Request) -> Result<(), Re
 
 /// Takes the steps until one fails. `tell` gets the result of each.
 pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&str)) -> Result<(), Refusal> {
-    let (mut stopped, mut grace): (&[String], _) = (&[], None);
+    let mut stopped: &[String] = &[];
+    let mut grace: _ = None;
     for (at, step) in steps.iter().enumerate() {
         if let Step::Stop { back, .. } = step
             && !back.is_empty()

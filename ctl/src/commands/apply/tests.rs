@@ -14,10 +14,13 @@ use crate::commands::cluster_file::{print, read};
 
 /// A cluster that has what `text` describes. Its services run on n1, unless they are stopped.
 fn cluster(text: &str) -> Present {
-    let (setup, mut status) = (setup(&format!("{text}\n#")), fixture::cluster(1));
-    (status.feature_level, status.tls.on) = (Level::NEWEST.into(), true);
+    let setup = setup(&format!("{text}\n#"));
+    let mut status = fixture::cluster(1);
+    status.feature_level = Level::NEWEST.into();
+    status.tls.on = true;
     let mut fourth = status.nodes[0].clone();
-    (fourth.name, fourth.control) = ("n4".into(), "10.0.0.4:7000".into());
+    fourth.name = "n4".into();
+    fourth.control = "10.0.0.4:7000".into();
     status.nodes.push(fourth);
     let views = setup.services.iter().map(|(name, service)| {
         let (state, node) = if service.stopped { ("stopped", None) } else { ("running", Some("n1")) };
@@ -150,8 +153,8 @@ fn plans_and_the_schedule_of_a_service_are_made_changed_and_removed() {
 #[test]
 fn a_file_changes_no_role_of_a_mirror_and_one_without_mirrors_deletes_none() {
     let file = |keys: &str| format!("{SHOP}[mirror.m]\n{keys}");
-    let (source, standby) =
-        (file("volumes = 'a,b'\nalert_after = '1h'"), file("volumes = 'a,b'\nstandby = true"));
+    let source = file("volumes = 'a,b'\nalert_after = '1h'");
+    let standby = file("volumes = 'a,b'\nstandby = true");
     assert!(refusal(&cluster(SHOP), &standby, false).contains("mirror join"));
     assert!(refusal(&cluster(SHOP), &file("volumes = 'a'\nalert_after = '1s'"), false).contains("longer"));
     for (now, text, expected) in [
@@ -243,7 +246,8 @@ fn a_replica_goes_only_when_those_that_stay_are_in_sync() {
 #[test]
 fn each_replica_is_made_where_the_file_says() {
     let pools = "[pool.a]\nn1.dir = '/a'\nn2.dir = '/a'\n[pool.b]\nn2.dir = '/b'\n";
-    let (present, volume) = (cluster(pools), |keys: &str| format!("{pools}[volume.v]\nsize = '1G'\n{keys}"));
+    let present = cluster(pools);
+    let volume = |keys: &str| format!("{pools}[volume.v]\nsize = '1G'\n{keys}");
     let mixed = volume("replicas = 'n1,n2,n4'\npool = 'a'\nstorage = { n2 = 'b', n4 = '/dev/sdb' }");
     assert_eq!(steps(&present, &mixed, false), "volume_create v a, replica_add v n2 b");
     let Step::Create(first) = &plan(&present, &mixed, false).unwrap().steps[0] else { panic!("no volume") };

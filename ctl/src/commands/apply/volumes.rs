@@ -15,7 +15,8 @@ use crate::commands::cluster_file::{Mirror, Volume};
 
 /// Checks every volume's settings, and creates the new volumes.
 pub(super) fn create(draft: &mut Draft<'_>) {
-    let (wanted, now) = (&draft.wanted.volumes, &draft.present.setup.volumes);
+    let wanted = &draft.wanted.volumes;
+    let now = &draft.present.setup.volumes;
     // The new volumes come last, so that one of them is blamed if there are too many.
     let new = || wanted.iter().filter(|(name, _)| !now.contains_key(*name));
     let old = now.iter().map(|(name, old)| (name, wanted.get(name).unwrap_or(old)));
@@ -117,7 +118,9 @@ fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
         let why = format!("{on} does not answer, so its replica cannot get in sync; start that node");
         draft.places.wrong(&["volume", name, "replicas"], why);
     }
-    let (volume, on, (pool, disk)) = (name.to_owned(), on.to_owned(), site(volume, on));
+    let (pool, disk) = site(volume, on);
+    let volume = name.to_owned();
+    let on = on.to_owned();
     let request =
         ReplicaAdd { volume, on, overwrite: false, as_file: false, copy_differing: false, pool, disk };
     draft.step(Step::OnVolume(name.into(), request.into()));

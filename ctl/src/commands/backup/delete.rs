@@ -48,7 +48,8 @@ impl BackupDeleteArgs {
         let stored = |directory: &Directory| {
             directory.manifest().images.iter().map(|image| image.file_bytes).sum::<u64>()
         };
-        let (mut deleted, before) = (self.plan(&directory, "deleted")?, stored(&directory));
+        let mut deleted = self.plan(&directory, "deleted")?;
+        let before = stored(&directory);
         blkrepl_backup::delete(&mut directory, &deleted.ids)?;
         deleted.text += &format!("\nthat has freed {}", bytes(before - stored(&directory)));
         if directory.manifest().images.iter().any(|image| deleted.ids.contains(&image.id)) {
@@ -61,7 +62,9 @@ impl BackupDeleteArgs {
     fn plan(&self, directory: &Directory, verb: &str) -> Result<Changed> {
         let backups = find(directory, &self.backups)?;
         for backup in &backups {
-            let (time, dir, file) = (when::shown(backup.time()), self.dir.display(), &backup.0[0].file);
+            let time = when::shown(backup.time());
+            let dir = self.dir.display();
+            let file = &backup.0[0].file;
             let text =
                 format!("the backup of {time} is pinned; first type `blkrepl backup pin {dir} {file} --off`");
             ensure!(!backup.0[0].pinned, RefusalKind::InUse.with(text));

@@ -140,9 +140,10 @@ impl<'a> Job<'a> {
             .map(|volume| self.plan(directory, volume, &name))
             .collect::<Result<Vec<_>>>()?;
         let written = blkrepl_backup::write(directory, plans, &description, self.options)?;
-        let (id, time) = (written[0].image.id, written[0].image.time);
-        let (mut text, mut volumes) =
-            (format!("made the backup of {} in {}", when::shown(time), self.to.display()), Vec::new());
+        let id = written[0].image.id;
+        let time = written[0].image.time;
+        let mut text = format!("made the backup of {} in {}", when::shown(time), self.to.display());
+        let mut volumes = Vec::new();
         for blkrepl_backup::Written { image, changed_bytes, why } in written {
             let kind = if image.base.is_some() { "increment" } else { "full image" };
             let why = why.map(|why| reason(&why, &image.volume));
@@ -161,8 +162,8 @@ impl<'a> Job<'a> {
     ) -> Result<(Plan, PointReader<'a>)> {
         let Self { invocation, interrupt, .. } = *self;
         let points = patiently(interrupt, || points_of(invocation, &volume.name))?;
-        let (point, find) =
-            (points.snapshot(snapshot)?, |id| points.points.iter().find(|point| point.id == id));
+        let find = |id| points.points.iter().find(|point| point.id == id);
+        let point = points.snapshot(snapshot)?;
         let image = Image::new(&volume.name, &volume.id, point.id, point.time, point.size);
         let restore = description::last_restore(volume).cloned();
         let image = Image { every_s: self.every_s, pinned: self.pins, restore, ..image };

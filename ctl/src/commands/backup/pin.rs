@@ -44,7 +44,9 @@ impl BackupPinArgs {
             Changed::of(&find(&directory, &self.backups)?, if self.off { "unpinned" } else { "pinned" });
         directory.change(|manifest| {
             for image in manifest.images.iter_mut().filter(|image| changed.ids.contains(&image.id)) {
-                (image.pinned, image.kept, image.expired) = (!self.off, true, false);
+                image.pinned = !self.off;
+                image.kept = true;
+                image.expired = false;
             }
         })?;
         invocation.print(&changed, || changed.text.clone())

@@ -125,10 +125,12 @@ impl Change {
             old.is_some() || self.to.is_some(),
             Refusal::invalid(format!("plan {name} is new, so it needs --to DIR"))
         );
-        let (is_new, mut plan) = (old.is_none(), old.map(|old| old.spec).unwrap_or_default());
+        let is_new = old.is_none();
+        let mut plan = old.map(|old| old.spec).unwrap_or_default();
         if self.service.is_some() || self.volumes.is_some() || self.label.is_some() {
-            (plan.service, plan.volumes, plan.labels) =
-                (self.service, self.volumes.unwrap_or_default(), self.label.unwrap_or_default());
+            plan.service = self.service;
+            plan.volumes = self.volumes.unwrap_or_default();
+            plan.labels = self.label.unwrap_or_default();
         } else if is_new {
             let status = invocation.partial_status(&[name])?;
             plan.service = status

@@ -31,7 +31,8 @@ pub(super) fn patiently<T>(
     ask: impl Fn() -> Result<T, Refusal>,
 ) -> Result<T, Refusal> {
     use RefusalKind::{NoQuorum, NotInSync, Uncertain, Unreachable};
-    let (give_up, mut progress) = (Instant::now() + FAILOVER_TIMEOUT, ProgressLine::default());
+    let give_up = Instant::now() + FAILOVER_TIMEOUT;
+    let mut progress = ProgressLine::default();
     loop {
         match ask() {
             Err(Refusal { kind: NoQuorum | NotInSync | Uncertain | Unreachable, text })
@@ -125,7 +126,8 @@ impl<'a> Points<'a> {
     }
 
     fn delete(&self, volume: &str, point: &PointView, keep_bookmark: bool) -> Result<(), Refusal> {
-        let (volumes, name) = (vec![volume.to_owned()], point.name.clone());
+        let volumes = vec![volume.to_owned()];
+        let name = point.name.clone();
         match self.invocation.ask(&request::SnapshotDelete { volumes, name, keep_bookmark, dry_run: false }) {
             Err(refusal) if refusal.kind != RefusalKind::NotFound => Err(refusal),
             _ => Ok(()),

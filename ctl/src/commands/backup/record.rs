@@ -85,7 +85,8 @@ impl<'a> Record<'a> {
         interrupt: &'a Interrupt,
     ) -> Self {
         let volumes = Vec::from_iter(names.iter().filter_map(|name| status.volume(name)));
-        let (targets, mut place) = (|| volumes.iter().flat_map(|volume| volume.targets()), place(path));
+        let targets = || volumes.iter().flat_map(|volume| volume.targets());
+        let mut place = place(path);
         // The record may have another spelling. Only a target with this manifest is looked at, because others may hang.
         if targets().all(|target| target.place != place)
             && let Ok(directory) = Directory::for_listing(path)

@@ -60,7 +60,9 @@ impl BackupRunArgs {
     }
 
     fn by_hand(&self, invocation: &Invocation, interrupt: &Interrupt) -> Result<()> {
-        let (plan, mut all, mut failures) = (self.plan(invocation)?, Vec::new(), Vec::new());
+        let plan = self.plan(invocation)?;
+        let mut all = Vec::new();
+        let mut failures = Vec::new();
         let idle = "the plan has no volume that can be backed up now; `blkrepl backup plan` tells why";
         ensure!(plan.active().next().is_some(), RefusalKind::InUse.with(idle));
         for group in plan.active() {
@@ -89,7 +91,9 @@ impl BackupRunArgs {
         let plan = self.plan(invocation)?;
         check_target(&plan)?;
         ensure!(invocation.ask(beat)?, "the plan was changed");
-        let (socket, beat, flag) = (invocation.socket.clone(), beat.clone(), interrupt.clone());
+        let socket = invocation.socket.clone();
+        let beat = beat.clone();
+        let flag = interrupt.clone();
         std::thread::Builder::new().spawn(move || end_without_consent(&socket, &beat, &flag))?;
         for group in plan.active() {
             let text = self
@@ -117,7 +121,8 @@ impl BackupRunArgs {
         group: &GroupView,
         interrupt: &Interrupt,
     ) -> Result<Taken> {
-        let (settings, to) = (&plan.spec.settings, Path::new(&group.place));
+        let settings = &plan.spec.settings;
+        let to = Path::new(&group.place);
         let open = || {
             check_target(plan)?;
             let directory = Directory::for_writing(to, Format::at(Level::PLANS.into()), interrupt)?;

@@ -81,7 +81,8 @@ impl TakeArgs {
             .zip(self.to.as_ref())
             .context("name the volumes, and the directory with --to")?;
         invocation.catch_up();
-        let (begun, status) = (when::now(), invocation.status()?);
+        let begun = when::now();
+        let status = invocation.status()?;
         let skip = |text| {
             let taken = Taken { skipped: true, text, ..Taken::default() };
             invocation.print(&taken, || taken.text.clone())

@@ -68,8 +68,8 @@ impl ImageView {
         let lost = loss.iter().flat_map(|loss| loss.blocks.all());
         let lost =
             lost.map(|range| LostView { offset: range.start, bytes: range.end - range.start }).collect();
-        let (problem, lost_elsewhere) =
-            (loss.map(Loss::to_string), loss.is_some_and(|loss| loss.is_unlocated));
+        let problem = loss.map(Loss::to_string);
+        let lost_elsewhere = loss.is_some_and(|loss| loss.is_unlocated);
         Self { volume, volume_id, size, file, base, file_bytes, hash, problem, lost, lost_elsewhere }
     }
 }
@@ -94,18 +94,20 @@ impl Changed {
 
 /// The backups with these names, oldest first. A name is a file, with or without its directory, a time or an id.
 pub(super) fn find<'d>(directory: &'d Directory, names: &[String]) -> Result<Vec<Backup<'d>>, Refusal> {
-    let (mut backups, mut ids) = (directory.backups(), Vec::new());
+    let mut backups = directory.backups();
+    let mut ids = Vec::new();
     for name in names.iter().map(|name| name.trim()) {
         let is_here =
             |(dir, _): &(&str, &str)| fs::canonicalize(dir).is_ok_and(|dir| dir == directory.path());
-        let (file, time) =
-            (name.rsplit_once('/').filter(is_here).map_or(name, |(_, file)| file), when::second(name));
+        let file = name.rsplit_once('/').filter(is_here).map_or(name, |(_, file)| file);
+        let time = when::second(name);
         let is_named = |backup: &&Backup<'_>| {
             let has_file =
                 backup.0.iter().any(|image| image.file == file || image.file == format!("{file}.qcow2"));
             has_file || time == Some(backup.time()) || backup.id().to_string() == name
         };
-        let (mut named, dir) = (backups.iter().filter(is_named), directory.path().display());
+        let mut named = backups.iter().filter(is_named);
+        let dir = directory.path().display();
         let see = format!("name a file that `blkrepl backup list {dir}` shows");
         let backup = named
             .next()
@@ -121,10 +123,12 @@ pub(super) fn find<'d>(directory: &'d Directory, names: &[String]) -> Result<Vec
 
 /// A sentence for each name whose newest backup among `backups` is of another volume than an earlier one.
 pub(super) fn namesakes(backups: &[Backup<'_>]) -> BTreeMap<String, String> {
-    let (mut newest, mut notes) = (BTreeMap::new(), BTreeMap::new());
+    let mut newest = BTreeMap::new();
+    let mut notes = BTreeMap::new();
     for image in backups.iter().rev().flat_map(|backup| backup.0) {
         if *newest.entry(&image.volume).or_insert(&image.volume_id) != &image.volume_id {
-            let (name, time) = (&image.volume, when::shown(image.time));
+            let name = &image.volume;
+            let time = when::shown(image.time);
             let note =
                 || format!("the directory also has backups of another volume named {name}, up to {time}");
             notes.entry(name.clone()).or_insert_with(note);
@@ -169,10 +173,13 @@ impl DirectoryView {
         if self.backups.is_empty() {
             return format!("{} holds no backup\n", self.directory);
         }
-        let (now, mut rows, mut problems) = (when::now(), Vec::new(), String::new());
+        let now = when::now();
+        let mut rows = Vec::new();
+        let mut problems = String::new();
         for BackupView { time, volumes, pinned, .. } in &self.backups {
             for image in volumes {
-                let (shown, volume) = (when::shown(*time), &image.volume);
+                let shown = when::shown(*time);
+                let volume = &image.volume;
                 problems.extend(
                     image.problem.iter().map(|why| format!("{volume} of {shown} is damaged: {why}\n")),
                 );

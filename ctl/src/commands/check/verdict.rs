@@ -50,7 +50,8 @@ impl Verdict {
 
     pub(super) fn of_cluster(view: &StatusView) -> Self {
         let health = view.judged();
-        let (state, count) = (PluginState::of(health.level), view.volumes.len());
+        let state = PluginState::of(health.level);
+        let count = view.volumes.len();
         let mut phrases = Vec::new();
         if state == PluginState::Ok {
             let served = view.volumes.iter().filter(|volume| volume.serving).count();
@@ -63,11 +64,9 @@ impl Verdict {
             let found = health.open().filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
             found.map(|finding| &finding.subject).collect::<BTreeSet<_>>().len()
         };
-        let (degraded, nodes_down, services_down) = (
-            subjects(&[FindingKind::Degraded, FindingKind::FirstSync]),
-            subjects(&[FindingKind::NodeDown, FindingKind::NodeRefused]),
-            subjects(&[FindingKind::ServiceDown, FindingKind::ServiceGivenUp]),
-        );
+        let degraded = subjects(&[FindingKind::Degraded, FindingKind::FirstSync]);
+        let nodes_down = subjects(&[FindingKind::NodeDown, FindingKind::NodeRefused]);
+        let services_down = subjects(&[FindingKind::ServiceDown, FindingKind::ServiceGivenUp]);
         let figures = vec![
             format!("volumes={count};;;0"),
             format!("unserved={};;0;0;{count}", subjects(&[FindingKind::NotServed])),
@@ -84,7 +83,8 @@ impl Verdict {
         let Some(v) = view.volumes.iter().find(|v| v.name == name) else {
             return Self::unknown(&format!("no volume is named '{name}'; see `blkrepl volume list`"));
         };
-        let (in_sync, count) = (v.in_sync.len(), v.replicas.len());
+        let in_sync = v.in_sync.len();
+        let count = v.replicas.len();
         let primary = v.primary.as_deref().unwrap_or("-");
         let served = format!("{name} is served by {primary}; replicas in sync: {in_sync} of {count}");
         let mut health = view.judged().into_owned();
@@ -172,7 +172,8 @@ mod tests {
     #[test]
     fn a_demoted_volume_is_a_warning_only_to_whoever_asks_for_it() {
         let mut view = cluster(1);
-        (view.volumes[0].serving, view.volumes[0].demoted) = (false, true);
+        view.volumes[0].serving = false;
+        view.volumes[0].demoted = true;
         let whole = Verdict::of_cluster(&view);
         assert!(whole.state == PluginState::Ok && whole.text.ends_with("; demoted: v0"), "{whole:?}");
         assert_eq!(Verdict::of_volume(&view, "v0").state, PluginState::Warning);

@@ -37,8 +37,10 @@ pub(crate) fn issue(
     dir: &Path,
     flag: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let (path, shown) = (dir.join(UNFINISHED), dir.display());
-    let (had_dir, had_mark) = (dir.exists(), path.exists());
+    let path = dir.join(UNFINISHED);
+    let shown = dir.display();
+    let had_dir = dir.exists();
+    let had_mark = path.exists();
     let unwritable = || format!("cannot write to {shown}; name another directory with {flag}");
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     let mut mark =

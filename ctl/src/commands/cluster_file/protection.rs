@@ -44,7 +44,8 @@ pub(crate) fn plan_keys(PlanSpec { service, volumes, labels, settings }: &PlanSp
 }
 
 pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Result<()> {
-    let (settings, text) = (&mut plan.settings, text(value));
+    let settings = &mut plan.settings;
+    let text = text(value);
     match key {
         "service" => plan.service = Some(text),
         "volumes" => plan.volumes = names(value)?,

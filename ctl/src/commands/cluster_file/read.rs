@@ -65,7 +65,8 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
     let text = decode(bytes).map_err(|why| Refusal::invalid(format!("{file}: {why}")))?;
     // TOML would keep the carriage returns inside a command of several lines, and a shell takes them for letters.
     let text = text.replace("\r\n", "\n");
-    let (mut setup, mut places) = (Setup::default(), Places::new(file, &text));
+    let mut setup = Setup::default();
+    let mut places = Places::new(file, &text);
     if text.trim().is_empty() {
         places.wrong(&[], "it is empty, as after an export that has failed");
     }
@@ -104,8 +105,8 @@ fn named<T>(
     part: Part<'_>,
     read: fn(&mut Places, &[&str], Part<'_>) -> Option<T>,
 ) -> BTreeMap<String, T> {
-    let (mut all, form) =
-        (BTreeMap::new(), format!("each {kind} has a table of its own: write [{kind}.NAME]"));
+    let mut all = BTreeMap::new();
+    let form = format!("each {kind} has a table of its own: write [{kind}.NAME]");
     let DeValue::Table(tables) = part.into_inner() else {
         places.wrong(&[kind], form);
         return all;

@@ -33,7 +33,8 @@ pub(super) enum Names {
 impl Names {
     /// The names of this kind that the node at `socket` knows.
     pub(super) fn look_up(self, socket: &Path) -> BTreeSet<String> {
-        let ((tell, told), socket) = (mpsc::channel(), socket.to_owned());
+        let (tell, told) = mpsc::channel();
+        let socket = socket.to_owned();
         // Use a thread, because `connect` blocks without a timeout while the node's listen queue is full. The thread
         // ends with the process.
         let _without_one_no_answer = std::thread::Builder::new().spawn(move || tell.send(self.ask(&socket)));

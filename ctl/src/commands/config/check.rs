@@ -41,7 +41,8 @@ impl ConfigCheckArgs {
         })?;
         check_addresses(&config)?;
         let findings = config_findings(&config);
-        let (node, kind) = (config.name, config.kind.word());
+        let node = config.name;
+        let kind = config.kind.word();
         let mut text = format!(
             "{} is valid: {kind} node {node} with id {}, at {}, in {}\n",
             config.file.display(),

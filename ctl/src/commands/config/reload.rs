@@ -43,7 +43,8 @@ impl ConfigReloadArgs {
     fn socket(&self) -> anyhow::Result<Option<PathBuf>> {
         let Some(file) = &self.config else { return Ok(None) };
         let unread = |error| Refusal::invalid(format!("the node keeps its settings: {error}"));
-        let (socket, begun) = (config::load(file).map_err(unread)?.admin, Instant::now());
+        let socket = config::load(file).map_err(unread)?.admin;
+        let begun = Instant::now();
         while let Err(error) = UnixStream::connect(&socket) {
             if begun.elapsed() > SOCKET_TIMEOUT {
                 bail!(

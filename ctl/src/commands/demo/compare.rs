@@ -15,8 +15,10 @@ const STEP: usize = 1 << 20;
 /// # Errors
 /// A file cannot be read or is shorter than `len`.
 pub(super) fn files(a: &Path, b: &Path, len: u64) -> io::Result<Option<u64>> {
-    let (a, b) = (File::open(a)?, File::open(b)?);
-    let (mut x, mut y) = (vec![0; STEP], vec![0; STEP]);
+    let a = File::open(a)?;
+    let b = File::open(b)?;
+    let mut x = vec![0; STEP];
+    let mut y = vec![0; STEP];
     let mut offset = 0;
     while offset < len {
         let n = STEP.min(usize::try_from(len - offset).unwrap_or(STEP));
@@ -35,7 +37,8 @@ pub(super) fn files(a: &Path, b: &Path, len: u64) -> io::Result<Option<u64>> {
 /// # Errors
 /// Either cannot be read.
 pub(super) fn volume(client: &mut NbdClient, file: &File, len: u64) -> Result<Option<u64>, NbdError> {
-    let (mut x, mut y) = (vec![0; STEP], vec![0; STEP]);
+    let mut x = vec![0; STEP];
+    let mut y = vec![0; STEP];
     let mut offset = 0;
     while offset < len {
         let n = STEP.min(usize::try_from(len - offset).unwrap_or(STEP));
@@ -64,7 +67,8 @@ mod tests {
     #[test]
     fn the_first_difference_is_found_across_steps() {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (dir.path().join("a"), dir.path().join("b"));
+        let a = dir.path().join("a");
+        let b = dir.path().join("b");
         let mut content = vec![7u8; STEP * 2 + 100];
         std::fs::write(&a, &content).unwrap();
         std::fs::write(&b, &content).unwrap();

@@ -197,7 +197,8 @@ impl Demo {
         let chunk = writer.chunk();
         let mut killed: Option<Instant> = None;
         let mut again: Option<(Instant, String)> = None;
-        let (mut before, mut after) = (0u64, 0u64);
+        let mut before = 0u64;
+        let mut after = 0u64;
         writer.run(|seen| {
             match seen {
                 WriterEvent::InFlight { acked, total } if killed.is_none() && acked >= total / 2 => {

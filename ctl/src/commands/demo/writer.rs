@@ -208,7 +208,8 @@ impl Prober {
         use std::sync::atomic::Ordering::Relaxed;
         let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
         let worst_ms = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
-        let (halt, worst) = (stop.clone(), worst_ms.clone());
+        let halt = stop.clone();
+        let worst = worst_ms.clone();
         let thread = std::thread::spawn(move || {
             let mut last = Instant::now();
             let mut first = true;

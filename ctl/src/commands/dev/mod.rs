@@ -353,7 +353,8 @@ pub(crate) fn usage(dev: &DevCluster) -> String {
         dev.supervisor.dir.display(),
     );
     for node in nodes.iter().filter(|n| n.config.nbd_tcp.is_some()) {
-        let (name, socket) = (&node.config.name, node.config.nbd_unix.display());
+        let name = &node.config.name;
+        let socket = node.config.nbd_unix.display();
         text.push_str(&format!(
             "    {name}: nbd-client -unix {socket} -N {volume} /dev/nbd0\n        nbdfuse DIR/disk \
             'nbd+unix:///{volume}?socket={socket}'\n        qemu-system-x86_64 -drive \

@@ -341,7 +341,8 @@ fn lay_out(dir: &Path, names: &[&str], tls: bool, timing: &TimingArgs) -> anyhow
 
 fn set_timing(file: &Path, timing: &TimingArgs) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let (mut kept, mut inside) = (String::new(), false);
+    let mut kept = String::new();
+    let mut inside = false;
     for line in text.lines() {
         if line.trim_start().starts_with('[') {
             inside = line.trim() == "[timing]";

@@ -86,7 +86,9 @@ impl Findings {
     }
 
     pub(super) fn add(&mut self, severity: Severity, check: Subject, text: impl Into<String>, fix: &str) {
-        let (text, fix, nodes) = (text.into(), fix.to_owned(), Vec::from_iter(self.node.clone()));
+        let text = text.into();
+        let fix = fix.to_owned();
+        let nodes = Vec::from_iter(self.node.clone());
         match self.all.iter_mut().find(|old| (old.severity, &old.text, &old.fix) == (severity, &text, &fix)) {
             Some(same) => same.nodes.extend(nodes),
             None => self.all.push(Finding { severity, check, nodes, text, fix }),

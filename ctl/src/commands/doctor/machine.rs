@@ -181,8 +181,8 @@ fn disk(facts: &Facts, disk: &DiskFacts, found: &mut Findings) {
     let path = disk.path.display();
     let is_full = disk.free_bytes.is_some_and(|free| free < ROOM_MIN);
     if let Some(free) = disk.free_bytes {
-        let (has, fix) =
-            (format!("{path} has {} free", bytes(free)), "free some space, or enlarge the file system");
+        let has = format!("{path} has {} free", bytes(free));
+        let fix = "free some space, or enlarge the file system";
         if is_full {
             found.problem(Subject::DiskRoom, format!("{has}: what lies there fails when it is full"), fix);
         } else if free < disk.promised_bytes {
@@ -214,7 +214,8 @@ fn disk(facts: &Facts, disk: &DiskFacts, found: &mut Findings) {
         }
     }
     if tried / 1000 >= SLOW_FLUSH_MS && !disk.volumes.is_empty() {
-        let (time, volumes) = (millis(tried), disk.volumes.join(", "));
+        let time = millis(tried);
+        let volumes = disk.volumes.join(", ");
         let text = format!("a flush of {path} takes {time}; each flush of {volumes} waits for it");
         found.warning(
             Subject::DiskFlush,
@@ -228,7 +229,8 @@ fn disk(facts: &Facts, disk: &DiskFacts, found: &mut Findings) {
 }
 
 fn stray_replica(StrayReplica { meta, data }: &StrayReplica, found: &mut Findings) {
-    let (meta, data) = (meta.display(), data.display());
+    let meta = meta.display();
+    let data = data.display();
     let text = format!("{meta} and {data} are of a replica that this node no longer has");
     let fix =
         "the data is a raw image, and may be the only copy of a volume; delete it only if you do not need it";

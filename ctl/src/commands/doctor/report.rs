@@ -97,11 +97,13 @@ fn disk(facts: &Facts, disk: &DiskFacts) -> Vec<String> {
     };
     let holds: Vec<_> =
         disk.control_store.then(|| "cluster state".into()).into_iter().chain(volumes).collect();
-    let (free, flush) = (or_dash(disk.free_bytes.map(bytes)), or_dash(disk.flush_us.map(millis)));
+    let free = or_dash(disk.free_bytes.map(bytes));
+    let flush = or_dash(disk.flush_us.map(millis));
     vec![facts.node.clone(), disk.path.display().to_string(), free, flush, holds.join(", ")]
 }
 
 fn link(facts: &Facts, link: &LinkFacts) -> Vec<String> {
-    let (time, mtu) = (or_dash(link.round_trip_us.map(millis)), or_dash(link.mtu.map(|mtu| mtu.to_string())));
+    let time = or_dash(link.round_trip_us.map(millis));
+    let mtu = or_dash(link.mtu.map(|mtu| mtu.to_string()));
     vec![facts.node.clone(), link.to.clone(), link.address.clone(), time, mtu]
 }

@@ -87,7 +87,8 @@ fn each_fault_of_a_machine_is_found() {
         (Note, Config, |n| drop(config(n).settings.insert("admin.group".into(), "b".into()))),
         (Warning, Watchdog, |n| config(n).services = true),
         (Problem, Watchdog, |n| {
-            (config(n).watchdog, config(n).watchdog_refused) = (Some("/w".into()), Some("gone".into()));
+            config(n).watchdog = Some("/w".into());
+            config(n).watchdog_refused = Some("gone".into());
         }),
         (Problem, DiskRoom, |n| n.storage.disks[0].free_bytes = Some(1 << 20)),
         (Warning, DiskRoom, |n| n.storage.disks[0].promised_bytes = 2 << 30),
@@ -119,11 +120,17 @@ fn each_fault_of_a_machine_is_found() {
 fn what_is_not_certain_or_does_no_harm_is_no_finding() {
     let cases: &[(usize, Fault)] = &[
         (0, |_| {}),
-        (1, |n| (clock(n).drift_percent, clock(n).drift_error_percent) = (5.0, 4.9)),
+        (1, |n| {
+            clock(n).drift_percent = 5.0;
+            clock(n).drift_error_percent = 4.9;
+        }),
         (1, |n| n.links[0].round_trip_us = Some(900_000)),
         (1, |n| n.kernel.nbd = Module::Unknown),
         (1, |n| content(n, true, true).fstab = None),
-        (2, |n| (n.kernel.io_uring_refused, process(n).memory_locked) = (Some("no".into()), false)),
+        (2, |n| {
+            n.kernel.io_uring_refused = Some("no".into());
+            process(n).memory_locked = false;
+        }),
     ];
     for (index, (node, change)) in cases.iter().enumerate() {
         assert_eq!(found(|survey| change(&mut survey.nodes[*node])), [], "case {index}");
@@ -137,7 +144,8 @@ fn each_fault_between_nodes_is_found_once() {
     assert_eq!(found(far(5000)), [(Note, Latency)]);
     assert_eq!(found(far(100_000)), [(Warning, Latency)]);
     let apart = |s: &mut Survey| {
-        (clock(&mut s.nodes[1]).drift_percent, clock(&mut s.nodes[2]).drift_percent) = (0.6, -0.6);
+        clock(&mut s.nodes[1]).drift_percent = 0.6;
+        clock(&mut s.nodes[2]).drift_percent = -0.6;
     };
     assert_eq!(found(apart), [(Problem, ClockDrift)]);
     assert_eq!(found(|s| s.status.tls.on = false), [(Warning, Tls)]);

@@ -40,7 +40,8 @@ pub(super) fn run(invocation: &Invocation, domain: &str, operation: &str) -> Res
             write_out(&with_ticket(&xml, &ticket))
         }
         "prepare" => {
-            let (incoming, deadline) = (redeem(domain, &xml).then_some(None), Instant::now() + START_TIMEOUT);
+            let incoming = redeem(domain, &xml).then_some(None);
+            let deadline = Instant::now() + START_TIMEOUT;
             activation::activate(
                 invocation,
                 &disks,
@@ -101,7 +102,8 @@ fn ticket_file(domain: &str) -> PathBuf {
 }
 
 fn with_ticket(xml: &Document<'_>, ticket: &str) -> String {
-    let (root, text) = (xml.root_element(), xml.input_text());
+    let root = xml.root_element();
+    let text = xml.input_text();
     let metadata = child(root, "metadata");
     let others =
         metadata.iter().flat_map(Node::children).filter(|it| it.is_element() && !it.has_tag_name(TICKET));
@@ -109,10 +111,12 @@ fn with_ticket(xml: &Document<'_>, ticket: &str) -> String {
     let start = metadata
         .and_then(|it| Some(&text[it.range().start..it.first_child()?.range().start]))
         .unwrap_or("<metadata>");
-    let (others, (space, name)) = (String::from_iter(others.map(|it| &text[it.range()])), TICKET);
+    let others = String::from_iter(others.map(|it| &text[it.range()]));
+    let (space, name) = TICKET;
     let first = root.first_child().map_or(0, |it| it.range().start);
     let old = metadata.map_or(first..first, |it| it.range());
-    let (before, after) = (&text[..old.start], &text[old.end..]);
+    let before = &text[..old.start];
+    let after = &text[old.end..];
     format!(
         "{before}{start}{others}<blkrepl:{name} xmlns:blkrepl='{space}'>{ticket}</blkrepl:{name}></metadata>{after}"
     )

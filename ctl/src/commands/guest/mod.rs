@@ -77,9 +77,7 @@ fn room(invocation: &Invocation, copies: u8, pool: Option<&str>) -> Result<()> {
     let measured = capacity::of(&nodes, pool, 1, |_| 1).0;
     ensure!(measured > 0 || pool.is_none(), "no node that answers has this pool; see `blkrepl pool list`");
     let copies = copies.min(measured.try_into().unwrap_or(u8::MAX));
-    let (size, free) = (
-        capacity::of(&nodes, pool, copies, |it| it.size_bytes).0,
-        capacity::of(&nodes, pool, copies, |it| it.free_bytes).0,
-    );
+    let size = capacity::of(&nodes, pool, copies, |it| it.size_bytes).0;
+    let free = capacity::of(&nodes, pool, copies, |it| it.free_bytes).0;
     invocation.print(&json!({"size": size, "free": free}), || format!("{size} {free}"))
 }

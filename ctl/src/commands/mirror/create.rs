@@ -61,7 +61,8 @@ impl MirrorCreateArgs {
             Vec::new()
         };
         if let Some(has) = all.iter().find(|mirror| mirror.name == self.mirror) {
-            let (mut found, seconds) = (Differences::default(), |seconds| format!("{seconds}s"));
+            let mut found = Differences::default();
+            let seconds = |seconds| format!("{seconds}s");
             let volumes = self.volumes.as_ref().map(|_| &request.volumes);
             found.add("the volumes", &has.volumes, volumes, |names| names.join(","));
             let service = has.service.as_deref().unwrap_or("(none)");

@@ -61,7 +61,8 @@ impl TokenArgs {
         mirror: &str,
         replace: bool,
     ) -> anyhow::Result<()> {
-        let (addresses, dial) = (texts(&self.address), texts(&self.dial));
+        let addresses = texts(&self.address);
+        let dial = texts(&self.dial);
         let invited = invocation.ask(&request::MirrorToken {
             mirror: mirror.into(),
             addresses,

@@ -98,7 +98,8 @@ impl MirrorJoinArgs {
 
     /// Creates the volumes, except those that an interrupted command has left empty.
     fn create_volumes(&self, invocation: &Invocation, token: &Token, names: &[String]) -> Result<()> {
-        let (interrupt, mut missing) = (Interrupt::default(), Vec::new());
+        let interrupt = Interrupt::default();
+        let mut missing = Vec::new();
         for (name, far) in names.iter().zip(&token.volumes) {
             let wanted = self.placement.request(name, far.size);
             let plan =

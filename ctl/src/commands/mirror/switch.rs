@@ -33,7 +33,8 @@ pub(crate) struct MirrorSwitchArgs {
 
 impl MirrorSwitchArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let (mirror, cancel) = (&self.mirror, self.cancel);
+        let mirror = &self.mirror;
+        let cancel = self.cancel;
         let request = self.confirm.confirmed(invocation, |dry_run| request::MirrorSwitch {
             mirror: mirror.clone(),
             cancel,

@@ -36,7 +36,8 @@ pub(crate) struct MirrorTakeoverArgs {
 
 impl MirrorTakeoverArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let (name, force) = (&self.mirror, self.force);
+        let name = &self.mirror;
+        let force = self.force;
         let request =
             |dry_run| request::MirrorPromote { mirror: name.clone(), to: self.to.clone(), force, dry_run };
         // Without --force the node refuses, so there is nothing to confirm.

@@ -52,7 +52,9 @@ pub(super) fn poll<T>(
     name: &str,
     judge: impl Fn(Option<&MirrorView>) -> Result<Stand<T>, Refusal>,
 ) -> anyhow::Result<T> {
-    let (started, mut moved, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
+    let started = Instant::now();
+    let mut moved = Instant::now();
+    let mut progress = ProgressLine::default();
     loop {
         let view = invocation.partial_status(&[])?.mirrors.into_iter().find(|mirror| mirror.name == name);
         let now = match judge(view.as_ref())? {

@@ -45,8 +45,8 @@ impl NodeAddArgs {
         invocation.catch_up_or_fail()?;
         let nodes = invocation.partial_status(&[])?.nodes;
         let Some(node) = nodes.iter().find(|node| node.name == *name) else { return Ok(None) };
-        let (mut found, kind) =
-            (Differences::default(), if *witness || *vote_only { NodeKind::Witness } else { NodeKind::Data });
+        let mut found = Differences::default();
+        let kind = if *witness || *vote_only { NodeKind::Witness } else { NodeKind::Data };
         found.add("the kind", node.kind, Some(kind), word);
         found.add("--vote-only", node.vote_only, Some(*vote_only), |is| is.to_string());
         found.check("node", name)?;

@@ -85,7 +85,9 @@ pub(crate) fn wait(
     use ServiceState as S;
     let (failures, ran) =
         before.map_or((0, false), |before| (failure_count(before), before.place().is_some()));
-    let (begun, mut worked, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
+    let begun = Instant::now();
+    let mut worked = Instant::now();
+    let mut progress = ProgressLine::default();
     loop {
         let all = all(invocation)?;
         let service = find(&all, name)?;

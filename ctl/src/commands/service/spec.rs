@@ -138,7 +138,8 @@ mod tests {
         let rest = "mount = '/srv'\noptions = 'noatime'\nstart = 'pg'\ncheck = { tcp = 'a:1', tries = 5 }\nafter = 'x'";
         let old = spec(&format!("volume = 'a'\nnodes = 'n1'\n{rest}"));
         assert_eq!(*SpecFlags::default().applied_to(old.clone()).unwrap(), old);
-        let (volume, nodes) = (Some("b".into()), vec![String::new()]);
+        let volume = Some("b".into());
+        let nodes = vec![String::new()];
         let flags = SpecFlags { volume, nodes, stop_timeout: Some(7000), ..SpecFlags::default() };
         assert_eq!(*flags.applied_to(old).unwrap(), spec(&format!("volume = 'b'\nstop_timeout = 7\n{rest}")));
         assert!(flags.applied_to(spec("volumes = ['a', 'c']")).unwrap_err().text.contains("several volumes"));

@@ -114,7 +114,8 @@ impl SnapshotCreateArgs {
         let points = all.iter().map(|has| Ok((has.volume.as_str(), has.point(name)?)));
         let points = points.collect::<Result<Vec<_>, Refusal>>()?;
         check_one_instant(&points)?;
-        let (mut found, (volume, point)) = (Differences::default(), points[0]);
+        let mut found = Differences::default();
+        let (volume, point) = points[0];
         found.add(
             "the kind",
             point.kind,

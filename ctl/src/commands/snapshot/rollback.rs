@@ -57,7 +57,8 @@ impl SnapshotRollbackArgs {
     }
 
     fn wait_for_end(&self, invocation: &Invocation, volume: &str) -> Result<(), Refusal> {
-        let (mut progress, mut pause) = (ProgressLine::default(), POLL_INTERVAL.0);
+        let mut progress = ProgressLine::default();
+        let mut pause = POLL_INTERVAL.0;
         loop {
             let snapshots = invocation.snapshots(volume).map_err(|why| {
                 RefusalKind::Uncertain.with(format!(

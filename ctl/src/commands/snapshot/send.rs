@@ -81,8 +81,8 @@ impl SnapshotSendArgs {
             size: point.size,
             base,
         };
-        let (mut buffer, mut progress) =
-            (Vec::new(), Progress::new(format!("sending {}", self.point), point.size));
+        let mut buffer = Vec::new();
+        let mut progress = Progress::new(format!("sending {}", self.point), point.size);
         let mut encoder = Encoder::new(&header, &mut buffer)?;
         // The receiver can judge the header while the first changes are still being searched for.
         output.write(&mut buffer)?;
@@ -92,7 +92,8 @@ impl SnapshotSendArgs {
         })?;
         encoder.finish(&mut buffer)?;
         output.write(&mut buffer)?;
-        let (stream_bytes, is_file) = (output.written, output.unnamed.is_some());
+        let stream_bytes = output.written;
+        let is_file = output.unnamed.is_some();
         output.complete()?;
         let since = since.map(|since| since.name.as_str());
         console::err(format_args!(

@@ -34,10 +34,12 @@ pub(super) fn gather(bundle: &mut Bundle, socket: &Path, config_file: Option<&Pa
     let file = config_file.unwrap_or(Path::new(CONFIG_DEFAULT));
     let config = (config_file.is_some() || file.exists()).then(|| config::load(file));
     let status_at = |socket: &Path| ask(socket, &request::Status {}, ANSWER_TIMEOUT).map_err(Refusal::from);
-    let (mut socket, mut status) = (socket.to_owned(), status_at(socket));
+    let mut status = status_at(socket);
+    let mut socket = socket.to_owned();
     // As `doctor` does, try the socket that the config names.
     if let (Err(Refusal { kind: RefusalKind::Unreachable, .. }), Some(Ok(config))) = (&status, &config) {
-        (socket, status) = (config.admin.clone(), status_at(&config.admin));
+        socket = config.admin.clone();
+        status = status_at(&config.admin);
     }
     let survey = status.and_then(|status| cleaned(Secrets::InStatus, &status)).and_then(|status| {
         of_node(bundle, &socket, &status);

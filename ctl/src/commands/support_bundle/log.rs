@@ -34,7 +34,8 @@ pub(super) fn recent(file: Option<&Path>) -> anyhow::Result<String> {
 }
 
 fn tail(path: &Path) -> std::io::Result<String> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     let start = file.metadata()?.len().saturating_sub(TAIL_BYTES_MAX);
     if start > 0 {
         file.seek(SeekFrom::Start(start))?;
@@ -60,8 +61,8 @@ fn cleaned(line: &str) -> String {
         let message = more.fold(message.to_owned(), |text, (name, value)| format!("{text} {name}={value}"));
         return format!("{time} {} {target}: {}", level.to_uppercase(), said(target, &message));
     };
-    let (time, message) =
-        (format_wall(micros.parse::<u64>().unwrap_or(0) / 1000), field("MESSAGE").unwrap_or(WITHHELD));
+    let time = format_wall(micros.parse::<u64>().unwrap_or(0) / 1000);
+    let message = field("MESSAGE").unwrap_or(WITHHELD);
     let level = match field("PRIORITY") {
         Some("3") => "ERROR",
         Some("4") => "WARN",
@@ -99,7 +100,9 @@ fn said(target: &str, message: &str) -> String {
     let kinds =
         message.split(" kind=").skip(1).map(|rest| rest.trim_start_matches('"').split(['"', ' ']).next());
     kinds.flatten().fold(text, |text, kind| {
-        let (node, kind, data) = (String::new(), kind.to_owned().into(), Map::new());
+        let node = String::new();
+        let kind = kind.to_owned().into();
+        let data = Map::new();
         clean_event(EventRecord { seq: 0, time_ms: 0, node, volume: None, kind, text, data }).text
     })
 }

@@ -92,7 +92,8 @@ pub(crate) struct VolumeDeactivateArgs {
 
 impl VolumeDeactivateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
-        let (volumes, deadline) = (&self.which.volumes, self.which.deadline());
+        let volumes = &self.which.volumes;
+        let deadline = self.which.deadline();
         let results = Vec::from_iter(volumes.iter().map(|name| {
             if self.everywhere {
                 activation::deactivate_everywhere(invocation, name, deadline)

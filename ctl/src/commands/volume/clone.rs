@@ -24,7 +24,8 @@ pub(super) fn create(
     mut request: VolumeCreate,
     from: &str,
 ) -> Result<()> {
-    let (interrupt, name) = (Interrupt::install().context("cannot handle signals")?, request.volume.clone());
+    let interrupt = Interrupt::install().context("cannot handle signals")?;
+    let name = request.volume.clone();
     let point = from.contains('@').then(|| from.parse::<PointName>()).transpose()?;
     invocation.catch_up();
     let status = invocation.partial_status(&[&name])?;
@@ -54,7 +55,9 @@ pub(super) fn create(
 
 /// Waits until the volume is whole. If the copy fails or is interrupted, a volume that `is_new` is deleted.
 fn wait(invocation: &Invocation, name: &str, is_new: bool, interrupt: &Interrupt) -> Result<Done> {
-    let (mut first, mut progress, begun) = (None, ProgressLine::default(), Instant::now());
+    let mut first = None;
+    let mut progress = ProgressLine::default();
+    let begun = Instant::now();
     let why = loop {
         let volume = invocation.volume(name).map_err(|why| match why.kind {
             RefusalKind::NotFound => why,

@@ -60,8 +60,10 @@ impl VolumeSetArgs {
                 return Err(Refusal::invalid(text).into());
             }
         }
-        let (spec, volume) = (VolumeSpec { labels, ..self.request.spec.clone() }, &self.request.volume);
-        let (has_others, others) = (!spec.is_empty(), request::VolumeSet { volume: volume.clone(), spec });
+        let spec = VolumeSpec { labels, ..self.request.spec.clone() };
+        let volume = &self.request.volume;
+        let has_others = !spec.is_empty();
+        let others = request::VolumeSet { volume: volume.clone(), spec };
         if !has_others && self.snapshot_space.is_none() && self.snapshot_limit.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(Refusal::invalid(text).into());

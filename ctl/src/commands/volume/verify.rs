@@ -97,7 +97,9 @@ fn outcome(invocation: &Invocation, args: &VolumeVerifyArgs) -> Result<VerifyOut
     if !args.status {
         invocation.catch_up();
     }
-    let (mut values, mut text, mut failures) = (Vec::new(), String::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut text = String::new();
+    let mut failures = Vec::new();
     for VolumeView { name, demoted, .. } in invocation.status()?.volumes {
         if demoted && !args.status {
             values.push(json!({"volume": name, "skipped": "demoted"}));
@@ -130,7 +132,8 @@ fn outcome(invocation: &Invocation, args: &VolumeVerifyArgs) -> Result<VerifyOut
 }
 
 fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<VerifyOutput, Refusal> {
-    let (volume, waits) = (name.to_owned(), !(args.status || args.stop || args.no_wait));
+    let volume = name.to_owned();
+    let waits = !(args.status || args.stop || args.no_wait);
     if let Some(from) = &args.from {
         tell_move(&invocation.status()?, name, from);
     }
@@ -146,7 +149,8 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
     } else if args.stop {
         invocation.ask(&request::VerifyStop { volume })
     } else {
-        let (from, max_age_s) = (args.from.clone(), args.max_age);
+        let from = args.from.clone();
+        let max_age_s = args.max_age;
         invocation.ask(&request::Verify {
             volume,
             repair: args.repair,
@@ -238,7 +242,9 @@ fn tell_move(status: &StatusView, name: &str, to: &str) {
 fn watch(invocation: &Invocation, mut view: VerifyView) -> Result<VerifyView, Refusal> {
     let request = request::VerifyShow { volume: view.volume.clone() };
     let interval = if std::io::stderr().is_terminal() { PROGRESS_INTERVAL.0 } else { PROGRESS_INTERVAL.1 };
-    let (mut pause, mut moved, mut progress) = (POLL_INTERVAL.0, Instant::now(), ProgressLine::default());
+    let mut pause = POLL_INTERVAL.0;
+    let mut moved = Instant::now();
+    let mut progress = ProgressLine::default();
     let mut told: Option<(Instant, Option<String>)> = None;
     while let Some(run) = view.run.as_ref().filter(|run| run.state == RunState::Running) {
         // Limit the rate here: the figures change with every poll, so `ProgressLine` would print every line.
@@ -250,7 +256,10 @@ fn watch(invocation: &Invocation, mut view: VerifyView) -> Result<VerifyView, Re
         pause = (pause * 2).min(POLL_INTERVAL.1);
         let is_in_time = moved.elapsed() < STALL_TIMEOUT;
         match invocation.ask(&request) {
-            Ok(next) if next.version > view.version => (view, moved) = (next, Instant::now()),
+            Ok(next) if next.version > view.version => {
+                view = next;
+                moved = Instant::now();
+            }
             Ok(_) if !is_in_time => break,
             Ok(next) if next.version == view.version => view = next,
             // The answer is older than the last one, because the node with the newest record is unreachable. Keep the

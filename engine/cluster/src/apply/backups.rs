@@ -26,7 +26,10 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
             record.interval_s = interval_s.or(record.interval_s);
             match failure {
                 Some(why) => record.failed = Some((run, short_line(&why))),
-                None => (record.last, record.failed) = (Some(run), None),
+                None => {
+                    record.last = Some(run);
+                    record.failed = None;
+                }
             }
         }
         BackupOp::Record { volume, run, failure, interval_s } => {
@@ -72,7 +75,8 @@ fn target<'s>(state: &'s mut ClusterState, volume: VolumeId, place: &str) -> &'s
     let plans = state.plans.by_name.values();
     let planned =
         Vec::from_iter(plans.filter_map(|plan| state.planned_place(plan, state.volumes.get(&volume)?)));
-    let (all, place) = (targets(state, volume), place_of(place));
+    let all = targets(state, volume);
+    let place = place_of(place);
     let worth =
         |(_, target): &(_, &Target)| (target.interval_s.is_some(), target.holding.times.last().copied());
     if all.len() >= TARGETS_MAX
@@ -118,7 +122,8 @@ mod tests {
         c.must(record(1, Some("full"), Some(100)));
         c.must(ClusterOp::RaiseLevel(Level::PLANS));
         let mut to = |place: &str, time, failure: Option<&str>| {
-            let (run, failure) = (BackupRun { time, place: place.into() }, failure.map(Into::into));
+            let run = BackupRun { time, place: place.into() };
+            let failure = failure.map(Into::into);
             c.must(ClusterOp::Backup(BackupOp::Record { volume: VOL, run, failure, interval_s: None }));
             let all = c.state.backups[&VOL].targets();
             let failed =

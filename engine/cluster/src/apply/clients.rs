@@ -105,7 +105,8 @@ pub(super) fn share(state: &mut ClusterState, volume: VolumeId, shared: bool) ->
     let record = find(state, volume)?;
     if shared {
         grants::check_none(record, "you share it")?;
-        (record.attached, record.evicted) = (None, None);
+        record.attached = None;
+        record.evicted = None;
         if let Some(tenure) = record.tenure.as_mut().filter(|_| !record.shared) {
             tenure.share();
         }
@@ -151,7 +152,8 @@ mod tests {
     use crate::level::Level;
 
     fn attach_by(client: &str, node: u64) -> ClusterOp {
-        let (client, by) = (client.into(), member(node, 1));
+        let client = client.into();
+        let by = member(node, 1);
         ClusterOp::Attach { volume: VOL, client, by, tenure: None, writes: false }
     }
 
@@ -289,7 +291,8 @@ mod tests {
     }
 
     fn attach_in(client: &str, tenure: u64) -> ClusterOp {
-        let (client, by) = (client.into(), member(1, 1));
+        let client = client.into();
+        let by = member(1, 1);
         ClusterOp::Attach { volume: VOL, client, by, tenure: Some(tenure), writes: false }
     }
 

@@ -44,7 +44,9 @@ pub(super) fn invite_again(
 ) -> Effect {
     let node = state.nodes.get(&id).ok_or(Refused::NoSuchNode(id))?;
     security::check_newcomer(state, &node.name)?;
-    let (name, kind, vote_only) = (node.name.clone(), node.kind, state.only_votes(id));
+    let name = node.name.clone();
+    let kind = node.kind;
+    let vote_only = state.only_votes(id);
     state.invitations.insert(id, Invitation { name, kind, key, expires, by: Some(by), vote_only });
     Ok(None)
 }
@@ -77,7 +79,9 @@ pub(super) fn admit(
                    `blkrepl node add`";
         return Err(Refused::WrongState(why.into()));
     };
-    let (name, kind, vote_only) = (invitation.name.clone(), invitation.kind, invitation.vote_only);
+    let name = invitation.name.clone();
+    let kind = invitation.kind;
+    let vote_only = invitation.vote_only;
     // A node that rejoins keeps its last incarnation, so its boot counter continues.
     let record = NodeRecord { id, name, kind, addrs, store, incarnation: state.newest(id), os_boot: 0 };
     if state.nodes.contains_key(&id) {

@@ -47,7 +47,9 @@ fn retire(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
     let old = record.name.clone();
     super::volumes::rename(state, volume, &old, format!("{old:.47}.retired-{:.8}", volume.to_string()))?;
     let record = find(state, volume)?;
-    (record.life.retired, record.formerly, record.grants) = (Some(old), None, None);
+    record.life.retired = Some(old);
+    record.formerly = None;
+    record.grants = None;
     state.backups.remove(&volume);
     state.schedules.iter_mut().for_each(|schedule| schedule.volumes.retain(|id| *id != volume));
     state.plans.by_name.values_mut().for_each(|plan| plan.volumes.retain(|id| *id != volume));

@@ -31,7 +31,8 @@ fn create(c: &Cluster, number: usize) -> ClusterOp {
 /// Applies the proposal `number` of a volume's primary.
 fn propose(c: &mut Cluster, volume: VolumeId, number: u64, kind: ProposalKind) -> (Proposal, Applied) {
     let record = &c.state.volumes[&volume];
-    let (expected_epoch, by) = (record.epoch, record.primary.unwrap());
+    let expected_epoch = record.epoch;
+    let by = record.primary.unwrap();
     let proposal = Proposal { id: ProposalId(number), volume, expected_epoch, by, kind };
     (proposal, retry(c, proposal))
 }

@@ -86,7 +86,8 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
             && state.volumes_of(service).any(|volume| left.contains(&volume.id))
     });
     let idle: Vec<String> = idle.map(|(name, _)| name.clone()).collect();
-    let (old, name) = (mirror.clone(), name.to_owned());
+    let old = mirror.clone();
+    let name = name.to_owned();
     if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
         mark_volumes(state, &name, &old, next, &change);
     }
@@ -164,7 +165,8 @@ mod tests {
     }
 
     fn begin(c: &Cluster, key: u8, hash: Option<u128>, now: u64) -> ClusterOp {
-        let (session, key) = (c.state.mirrors["shop"].session + 1, Fingerprint([key; 32]));
+        let session = c.state.mirrors["shop"].session + 1;
+        let key = Fingerprint([key; 32]);
         let nodes = vec![FarNode { name: "far".into(), key, address: "10.0.0.1:7000".into() }];
         change(Change::Begin { session, key, hash, now, nodes })
     }
@@ -301,7 +303,8 @@ mod tests {
     #[test]
     fn p40_an_unfinished_volume_ends_the_session_bars_a_switch_and_is_no_state_to_return_to() {
         let mut c = following();
-        let (late, fill) = (step(&c, Step::Settle), shop(&c).fill_for("other", 1));
+        let late = step(&c, Step::Settle);
+        let fill = shop(&c).fill_for("other", 1);
         c.state.volumes.get_mut(&VOL).unwrap().fill = Some(fill);
         c.state.settle_mirrors();
         c.refused(late);
@@ -368,7 +371,9 @@ mod tests {
         };
         let every = |seconds| Adjustment { every_s: Some(seconds), ..Adjustment::default() };
         let here = changed(&[every(900), every(300)]);
-        let (rate, is_paused, alert_after_s) = (Some(1 << 20), Some(true), Some(200));
+        let rate = Some(1 << 20);
+        let is_paused = Some(true);
+        let alert_after_s = Some(200);
         let there = changed(&[Adjustment { rate, is_paused, alert_after_s, ..every(100) }]);
         let both = here.merged(there);
         assert_eq!((both.every_s, both.rate, both.is_paused, both.alert_after_s), (300, rate, true, None));

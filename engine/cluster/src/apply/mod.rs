@@ -109,7 +109,8 @@ fn on_copy(
     origin: NodeId,
     ops: Vec<ClusterOp>,
 ) -> Result<(Option<Epoch>, ClusterState), Refused> {
-    let (mut epoch, mut copy) = (None, state.clone());
+    let mut epoch = None;
+    let mut copy = state.clone();
     for op in ops {
         if copy.cluster.is_some() && copy.level < op.level() {
             return Err(Refused::NeedsLevel);

@@ -30,7 +30,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> 
         }
         (NoticeOp::Claim { channel, turn, by, seen }, Some(outbox)) => {
             let queue = outbox.next_turn(channel, turn, index)?;
-            (queue.sender, queue.claimed) = (Some(by), true);
+            queue.sender = Some(by);
+            queue.claimed = true;
             for (number, notice) in &mut outbox.notices {
                 notice.time = notice.time.or_else(|| seen.get(number).copied());
             }

@@ -94,7 +94,8 @@ mod tests {
     const WAL: VolumeId = VolumeId(8);
 
     fn plan(to: &str) -> BackupPlan {
-        let (settings, labels) = (PlanSettings { to: to.into(), ..Default::default() }, Default::default());
+        let settings = PlanSettings { to: to.into(), ..Default::default() };
+        let labels = Default::default();
         BackupPlan { service: None, volumes: vec![VOL], labels, settings, mark: "1".into(), trouble: None }
     }
 
@@ -125,7 +126,8 @@ mod tests {
         let mut c = cluster();
         describe(&mut c, &["vol0"]);
         let schedule = |service: Option<&str>, volume| {
-            let (service, keep) = (service.map(Into::into), "2x1h".parse().unwrap());
+            let service = service.map(Into::into);
+            let keep = "2x1h".parse().unwrap();
             ClusterOp::Schedule(ScheduleOp::Set(Schedule {
                 service,
                 volumes: vec![volume],

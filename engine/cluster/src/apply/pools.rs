@@ -212,7 +212,8 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
         if state.pools.placed.get(&volume).is_some_and(is_void) {
             abandon(state, volume);
         }
-        let (pools, record) = (&mut state.pools, state.volumes.get(&volume));
+        let pools = &mut state.pools;
+        let record = state.volumes.get(&volume);
         let has = |node: NodeId| record.is_some_and(|v| v.replica(node).is_some());
         if let Some(Placement { home, sites, reserved_by }) = pools.placed.get_mut(&volume)
             && (reserved_by.is_none() || record.is_some())
@@ -283,13 +284,19 @@ mod tests {
     }
 
     fn create(c: &Cluster, id: u128) -> ClusterOp {
-        let (geometry, settings, replicas) = (c.vol().geometry, c.vol().settings, NODES[..2].into());
-        let (id, name, first, lineage) = (VolumeId(id), "db".into(), member(1, 1), LineageId(2));
+        let geometry = c.vol().geometry;
+        let settings = c.vol().settings;
+        let replicas = NODES[..2].into();
+        let id = VolumeId(id);
+        let name = "db".into();
+        let first = member(1, 1);
+        let lineage = LineageId(2);
         ClusterOp::CreateVolume { id, name, geometry, settings, replicas, first, lineage, home: None }
     }
 
     fn add_replica(c: &Cluster, instead_of: Option<NodeId>) -> ClusterOp {
-        let (expected_epoch, site) = (c.epoch(), Some(site()));
+        let expected_epoch = c.epoch();
+        let site = Some(site());
         ClusterOp::Pool(PoolOp::AddReplica { volume: VOL, expected_epoch, node: NODES[2], site, instead_of })
     }
 
@@ -375,7 +382,8 @@ mod tests {
             let mut c = pooled();
             c.must(add_replica(&c, None));
             let delete = |clears| ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears };
-            let (too_early, delete) = (delete(true), delete(clears));
+            let too_early = delete(true);
+            let delete = delete(clears);
             assert!(c.refused(too_early).contains("every node"));
             c.must(ClusterOp::RaiseLevel(Level::LEFTOVERS));
             c.must(delete);

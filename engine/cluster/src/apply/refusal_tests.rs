@@ -112,11 +112,12 @@ fn r2_volumes_and_replicas_have_bounds_and_registered_nodes() {
         ClusterOp::CreateVolume { id, name, geometry, settings, replicas, first, lineage, home: None };
     says(&mut c, unregistered, "has not registered");
     // At the first feature level, a slot is assigned only once: removing a replica does not free its slot.
-    let (volume_id, add) = (VOL, |c: &Cluster, node| ClusterOp::AddReplica {
+    let volume_id = VOL;
+    let add = |c: &Cluster, node| ClusterOp::AddReplica {
         volume: VOL,
         expected_epoch: c.epoch(),
         node: NodeId(node),
-    });
+    };
     for node in 4..4 + (REPLICAS_MAX as u64 - 2) {
         c.must(add(&c, node));
     }
@@ -154,7 +155,8 @@ fn a_renamed_volume_keeps_its_home_and_a_new_one_of_its_name_gets_another() {
     c.must(ClusterOp::RaiseLevel(Level::REPLACING));
     let before = c.vol().clone();
     c.must(rename(7, "vol0", "db"));
-    let (home, formerly) = (Some("vol0".to_owned()), Some("vol0".to_owned()));
+    let home = Some("vol0".to_owned());
+    let formerly = Some("vol0".to_owned());
     let renamed = VolumeRecord { name: "db".into(), home, formerly, ..before.clone() };
     assert_eq!((c.vol(), c.vol().file_stem()), (&renamed, "vol0"), "nothing else has changed");
     // Repeating the command is refused, because the volume no longer has the old name.
@@ -185,7 +187,8 @@ fn a_renamed_volume_keeps_its_home_and_a_new_one_of_its_name_gets_another() {
 fn a_volume_is_not_renamed_while_a_client_has_it() {
     let mut c = Cluster::pair();
     c.must(ClusterOp::RaiseLevel(Level::REPLACING));
-    let (client, by) = ("web1".to_owned(), member(1, 1));
+    let client = "web1".to_owned();
+    let by = member(1, 1);
     c.must(ClusterOp::Attach { volume: VOL, client, by, tenure: None, writes: false });
     says(
         &mut c,

@@ -58,7 +58,8 @@ pub(super) fn remember(
         }
         return results.push((request, applied));
     }
-    let (volumes, prunes) = (&state.volumes, state.level >= Level::REPLACING);
+    let volumes = &state.volumes;
+    let prunes = state.level >= Level::REPLACING;
     // If the node no longer has a replica of the volume, that replica's proposals count as the node's own requests.
     // Otherwise the number of remembered results would be unbounded.
     let is_here = |volume: &VolumeRecord| !is_apart && (!prunes || volume.replica(request.node).is_some());

@@ -52,7 +52,8 @@ mod tests {
     const WAL: VolumeId = VolumeId(8);
 
     fn set(volumes: &[VolumeId], keep: &str, since: u64) -> ClusterOp {
-        let (volumes, keep) = (volumes.into(), keep.parse().unwrap());
+        let volumes = volumes.into();
+        let keep = keep.parse().unwrap();
         ClusterOp::Schedule(ScheduleOp::Set(Schedule { service: None, volumes, keep, freeze: false, since }))
     }
 

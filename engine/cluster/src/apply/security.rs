@@ -97,7 +97,8 @@ fn change_clients(
                     )));
                 }
                 old.volumes.append(&mut client.volumes);
-                (client.volumes, client.role) = (old.volumes, client.role.or(old.role));
+                client.volumes = old.volumes;
+                client.role = client.role.or(old.role);
             }
             all.insert(name, client);
         }
@@ -199,7 +200,8 @@ mod tests {
     }
 
     fn admit(public_key: Option<u64>) -> ClusterOp {
-        let (store, addrs) = (StoreId(4), NodeAddrs::default());
+        let store = StoreId(4);
+        let addrs = NodeAddrs::default();
         ClusterOp::Admit { node: NodeId(4), key: 7, store, addrs, public_key: public_key.map(key) }
     }
 
@@ -243,7 +245,8 @@ mod tests {
     fn a_node_that_only_votes_may_use_no_volume() {
         let mut c = secured();
         c.must(ClusterOp::RaiseLevel(Level::REJOINING));
-        let (name, kind) = ("w".into(), NodeKind::Witness);
+        let name = "w".into();
+        let kind = NodeKind::Witness;
         c.must(ClusterOp::Invite { name, kind, key: 7, now: 0, expires: 3600, vote_only: true });
         c.must(admit(Some(4)));
         assert!(c.state.only_votes(NodeId(4)) && !c.state.only_votes(NodeId(3)));
@@ -351,7 +354,8 @@ mod tests {
         for number in 0..FIRST_CLIENTS_MAX {
             let volumes = (0..FIRST_GRANTS_MAX / FIRST_CLIENTS_MAX)
                 .map(|n| (VolumeId(u128::MAX - n as u128), Access::ReadWrite));
-            let (key, expires) = (key(number as u64), Some(u64::MAX));
+            let key = key(number as u64);
+            let expires = Some(u64::MAX);
             let client = ClientRecord {
                 expires,
                 volumes: volumes.collect(),

@@ -32,7 +32,10 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             state.services.check_no_maintenance()?;
             let parts = find_parts(state, &name)?;
             parts.iter().try_for_each(|part| check_not_paused(&name, part))?;
-            parts.into_iter().for_each(|part| (part.enabled, part.stranded) = (enabled, false));
+            parts.into_iter().for_each(|part| {
+                part.enabled = enabled;
+                part.stranded = false;
+            });
         }
         ServiceOp::Pause { name, paused } => {
             // From `Level::REJOINING` on, a service may be paused while it starts, so that the start timeout does not
@@ -166,13 +169,16 @@ fn remove(state: &mut ClusterState, name: &str) {
 fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(), Refused> {
     let times_change = state.level >= Level::REJOINING;
     let parts = find_parts(state, name)?;
-    let (service, runs) = (&parts[0], parts.iter().any(|part| part.run.is_some()));
-    let (enabled, paused) = (service.enabled, service.paused);
+    let service = &parts[0];
+    let runs = parts.iter().any(|part| part.run.is_some());
+    let enabled = service.enabled;
+    let paused = service.paused;
     // A run must be stopped with the description that started it, so only a few fields may change meanwhile.
     let mut same = ServiceSpec { nodes: spec.nodes.clone(), restarts: spec.restarts, ..service.spec.clone() };
     same.snapshot.clone_from(&spec.snapshot);
     if times_change {
-        (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
+        same.start_timeout_ms = spec.start_timeout_ms;
+        same.stop_timeout_ms = spec.stop_timeout_ms;
     }
     if runs && same != spec {
         return Err(Refused::Busy(format!(
@@ -182,9 +188,10 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
     }
     check_spec(state, name, &spec)?;
     if same.every_node == spec.every_node {
-        find_parts(state, name)?
-            .into_iter()
-            .for_each(|part| (part.spec, part.stranded) = (spec.clone(), false));
+        find_parts(state, name)?.into_iter().for_each(|part| {
+            part.spec = spec.clone();
+            part.stranded = false;
+        });
     } else {
         replace(state, name.into(), Service { spec, enabled, paused, ..Service::default() });
     }
@@ -315,7 +322,8 @@ fn move_group(
     }
     for_group(state, name, |member| {
         let stays = member.run.as_ref().is_some_and(|run| run.node == to);
-        (member.target, member.stranded) = ((!stays).then_some(to), false);
+        member.target = (!stays).then_some(to);
+        member.stranded = false;
         member
             .runs_mut()
             .filter(|_| !stays)
@@ -349,7 +357,8 @@ fn begin_migration(state: &mut ClusterState, index: LogIndex, name: &str, to: No
         }
     }
     let service = find(state, name)?;
-    (service.incoming, service.shared) = (Some(Run::new(index, to, 0)), shared);
+    service.incoming = Some(Run::new(index, to, 0));
+    service.shared = shared;
     Ok(())
 }
 
@@ -377,7 +386,10 @@ fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -
     service.stranded = false;
     let pause_ms = std::mem::take(&mut service.pause_ms);
     service.run = Some(Run::new(index, node, if service.home == Some(node) { pause_ms } else { 0 }));
-    for_group(state, name, |member| (member.home, member.target) = (Some(node), None));
+    for_group(state, name, |member| {
+        member.home = Some(node);
+        member.target = None;
+    });
     Ok(())
 }
 
@@ -400,7 +412,8 @@ fn report(
     // incarnation starts every run that the cluster state assigns to the node.
     check_newest(state, by)?;
     let is_incoming = find(state, name)?.incoming.as_ref().is_some_and(|run| run.id == id);
-    let (level, is_watched) = (state.level, state.services.maintenance.is_none());
+    let level = state.level;
+    let is_watched = state.services.maintenance.is_none();
     let run = find_run(state, name, id)?;
     if run.node != by.node {
         return Err(Refused::WrongState(format!("run {id} of {name} is not on {}", by.node)));
@@ -438,7 +451,8 @@ fn report(
         && state.level >= Level::REJOINING
         && let Some(past) = find(state, name)?.history.front_mut()
     {
-        (past.forced, past.author) = (true, past.author.map(|_| Supervisor));
+        past.forced = true;
+        past.author = past.author.map(|_| Supervisor);
         if past.reason != short_line(why) {
             past.reason = short_line(&format!("{}; {why}", past.reason));
         }
@@ -467,7 +481,8 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
     let has_moved = incoming.as_ref().is_none_or(|incoming| incoming.id != id);
     if has_moved {
         service.home = incoming.as_ref().map(|run| run.node).or(service.home);
-        (service.run, service.former) = (incoming, Some(run.node));
+        service.run = incoming;
+        service.former = Some(run.node);
     }
     let reason = run.ending.unwrap_or_default();
     service.remember(PastRun {

@@ -14,7 +14,8 @@ fn set(c: &Cluster, store: Option<Store>, prepared: &[Member]) -> ClusterOp {
 
 #[test]
 fn r25_a_store_needs_every_member_ready_only_grows_and_outlives_a_resize() {
-    let (mut c, both) = (Cluster::pair(), [member(1, 1), member(2, 1)]);
+    let mut c = Cluster::pair();
+    let both = [member(1, 1), member(2, 1)];
     c.must(ClusterOp::RaiseLevel(Level::HEALTH));
     c.refused(set(&c, Some(STORE), &both));
     c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
@@ -39,7 +40,8 @@ fn r25_a_store_needs_every_member_ready_only_grows_and_outlives_a_resize() {
 fn r12_no_replica_gets_the_slot_of_the_change_map_or_inherits_that_map() {
     let mut c = Cluster::new(&[1, 2, 4, 5, 6, 7, 8, 9]);
     c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
-    let (members, last) = (c.vol().in_sync.clone(), NodeId(9));
+    let members = c.vol().in_sync.clone();
+    let last = NodeId(9);
     let answer = c.apply(set(&c, Some(STORE), &members));
     assert!(matches!(answer, Applied::Refused(Refused::Invalid(why)) if why.contains("replica slot")));
     c.must(ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: last });

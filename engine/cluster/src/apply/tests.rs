@@ -211,7 +211,9 @@ fn r17_a_copy_shares_with_the_present_lineage_no_more_than_its_own_did() {
         epoch: Epoch(epoch),
         ..c.report(member(2, 1).incarnation).report
     };
-    let (old, present, unknown) = (copy(1, 2), copy(2, 4), copy(7, 4));
+    let old = copy(1, 2);
+    let present = copy(2, 4);
+    let unknown = copy(7, 4);
     assert_eq!(c.vol().shared_epoch(&old), Epoch(2), "of this lineage: what it holds");
     // Node 2's replica was recreated empty, so the forced promotion forks at epoch 0.
     let op = c.force(member(2, 1), 2, 0);
@@ -230,7 +232,8 @@ fn r25_a_resize_only_grows_and_needs_every_member_ready() {
         size,
         prepared: prepared.iter().map(|(member, size)| Prepared { member: *member, size: *size }).collect(),
     };
-    let (a, b) = (member(1, 1), member(2, 1));
+    let a = member(1, 1);
+    let b = member(2, 1);
     let bad = [
         op(&c, 1 << 20, &[(a, 1 << 30), (b, 1 << 30)]),
         op(&c, 2 << 20, &[(a, 2 << 20)]),
@@ -307,7 +310,8 @@ fn every_change_of_primary_begins_a_reign_whatever_the_raft_term() {
     for (number, to) in [(1, member(2, 1)), (2, member(1, 1))] {
         let request =
             RequestId { node: NodeId(3), incarnation: Incarnation::default(), volume: None, number };
-        let (before, index) = (c.vol().reign, LogIndex(c.state.applied.0 + 1));
+        let before = c.vol().reign;
+        let index = LogIndex(c.state.applied.0 + 1);
         let command =
             Command { request, only_under: Some(leadership), op: c.promote(to, false), time_ms: None };
         assert!(apply_under(&mut c.state, index, leadership, command).unwrap().is_done());
@@ -338,7 +342,8 @@ fn r13_a_node_id_is_not_given_twice() {
 #[test]
 fn r9_a_member_and_its_replica_leave_in_one_change_once_every_node_knows_it() {
     let mut c = Cluster::pair();
-    let (a, b) = (member(1, 1), member(2, 1));
+    let a = member(1, 1);
+    let b = member(2, 1);
     let why = c.propose_refused(a, ProposalKind::Drop(b));
     assert!(why.contains("install this release on every node"), "{why}");
     c.must(ClusterOp::RaiseLevel(Level::REPLACING));
@@ -356,7 +361,8 @@ fn r9_a_member_and_its_replica_leave_in_one_change_once_every_node_knows_it() {
 fn r12_slots_are_given_out_again_from_their_level_on_and_say_since_when() {
     let mut c = Cluster::pair();
     c.must(ClusterOp::RaiseLevel(Level::REPLACING));
-    let (a, b) = (member(1, 1), member(2, 1));
+    let a = member(1, 1);
+    let b = member(2, 1);
     let add = |c: &mut Cluster, node| {
         let op = ClusterOp::AddReplica { volume: VOL, expected_epoch: c.epoch(), node: NodeId(node) };
         c.must(op);
@@ -536,7 +542,8 @@ fn steps() -> impl Strategy<Value = Step> {
 }
 
 fn op_of(c: &mut Cluster, step: &Step, lineage: u128) -> ClusterOp {
-    let (volume, expected_epoch) = (VOL, c.epoch());
+    let volume = VOL;
+    let expected_epoch = c.epoch();
     match *step {
         Step::Register(node, boot) => Cluster::registration(member(node, boot)),
         // In two of three cases the primary proposes, instead of the member that was drawn.
@@ -612,7 +619,8 @@ proptest! {
                 number: number - (back as u64).min(number - 1),
             };
             let op = ClusterOp::SetLease { lease: Duration::from_millis(ms) };
-            let (before, state) = (c.state.lease, c.state.recent.clone());
+            let before = c.state.lease;
+            let state = c.state.recent.clone();
             let applied = c.apply_as(request, op);
             let origin = (node, volume.filter(|v| *v == VOL));
             let most = if origin.1.is_some() { 4 } else { 64 };

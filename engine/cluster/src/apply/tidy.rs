@@ -39,7 +39,9 @@ impl Earlier {
     /// Returns true if something may be gone that a finding can be about.
     pub(super) fn tidy(self, state: &mut ClusterState) -> bool {
         state.index_names();
-        let (mut touched, mut lost_volume, mut lost_replica) = (BTreeSet::new(), false, false);
+        let mut touched = BTreeSet::new();
+        let mut lost_volume = false;
+        let mut lost_replica = false;
         for (id, old, new) in state.volumes.differences(&self.volumes) {
             touched.insert(*id);
             lost_volume |= new.is_none();

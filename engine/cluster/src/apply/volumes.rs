@@ -606,7 +606,8 @@ fn set_store(
             )));
         }
         if let Some(replica) = v.replicas.iter().find(|r| r.slot == CHANGE_SLOT) {
-            let (name, node) = (&v.name, state.node_label(replica.node));
+            let name = &v.name;
+            let node = state.node_label(replica.node);
             return Err(Refused::Invalid(format!(
                 "snapshots need the replica slot that {node} has in volume {name}; remove that replica, and add it \
                  again if the volume then has fewer than 7"

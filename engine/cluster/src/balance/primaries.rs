@@ -12,8 +12,10 @@ type Movable = BTreeMap<NodeId, BTreeMap<VolumeId, Vec<NodeId>>>;
 /// The volumes that get another primary, with its node. Afterwards no chain of moves can make two nodes more equal.
 #[must_use]
 pub fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
-    let (state, of_services) = (layout.state, layout.state.volumes_of_services());
-    let (mut counts, mut movable) = (BTreeMap::<NodeId, usize>::new(), Movable::new());
+    let state = layout.state;
+    let of_services = layout.state.volumes_of_services();
+    let mut counts = BTreeMap::<NodeId, usize>::new();
+    let mut movable = Movable::new();
     for volume in state.volumes.values() {
         let nodes = Vec::from_iter(layout.nodes_of(volume.id));
         let Some(primary) = volume.primary.map(|primary| primary.node) else { continue };
@@ -29,7 +31,8 @@ pub fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
             movable.entry(primary).or_default().insert(volume.id, others.collect());
         }
     }
-    let (mut moved, mut finished) = (BTreeMap::new(), BTreeSet::new());
+    let mut moved = BTreeMap::new();
+    let mut finished = BTreeSet::new();
     while let Some(most) =
         counts.keys().copied().filter(|it| !finished.contains(it)).max_by_key(|it| counts[it])
     {
@@ -53,7 +56,8 @@ fn chain_from(
     movable: &Movable,
     has_few: impl Fn(NodeId) -> bool,
 ) -> Vec<(VolumeId, NodeId, NodeId)> {
-    let (mut reached, mut queue) = (BTreeMap::new(), VecDeque::from([start]));
+    let mut reached = BTreeMap::new();
+    let mut queue = VecDeque::from([start]);
     while let Some(from) = queue.pop_front() {
         if has_few(from) {
             return std::iter::successors(reached.get(&from), |(_, before, _)| reached.get(before))

@@ -104,7 +104,8 @@ impl<'a> Layout<'a> {
     }
 
     fn plan(&mut self, step: Step) {
-        let (size, needed) = (self.size(step.volume), self.needed(step.volume));
+        let size = self.size(step.volume);
+        let needed = self.needed(step.volume);
         let left = (step.from, self.replicas.entry(step.volume).or_default().remove(&step.from).flatten());
         if self.content.entry(left.clone()).or_default().remove(&(size, step.volume)) {
             *self.booked.entry(left).or_default() -= u128::from(size);

@@ -44,7 +44,8 @@ fn cluster(zones: &str, volumes: impl IntoIterator<Item = (u64, Vec<u64>)>) -> C
 }
 
 fn propose(c: &mut Cluster, volume: VolumeId, kind: ProposalKind) {
-    let (by, expected_epoch) = (c.state.volumes[&volume].primary.unwrap(), c.state.volumes[&volume].epoch);
+    let by = c.state.volumes[&volume].primary.unwrap();
+    let expected_epoch = c.state.volumes[&volume].epoch;
     c.must(ClusterOp::Propose(Proposal { id: ProposalId(c.number), volume, expected_epoch, by, kind }));
 }
 
@@ -76,7 +77,8 @@ fn rebalance(c: &mut Cluster, room: impl Fn(u64) -> Room) -> usize {
     for _ in 0..200 {
         let mut layout = layout(&c.state, None, &room);
         layout.even_out();
-        let (primaries, steps) = (even_primaries(&layout), layout.steps);
+        let primaries = even_primaries(&layout);
+        let steps = layout.steps;
         match (steps.len().min(8), primaries.len()) {
             (0, 0) => return moved,
             (0, _) => {
@@ -103,7 +105,8 @@ fn counts(c: &Cluster) -> Vec<(usize, usize)> {
 #[test]
 fn a_tenth_node_gets_its_share_and_nothing_else_moves() {
     let mut c = cluster("abcabcabca", (0..300).map(|at| (8, vec![at % 9, (at + 1) % 9])));
-    let (moved, counts) = (rebalance(&mut c, |_| ROOM), counts(&c));
+    let moved = rebalance(&mut c, |_| ROOM);
+    let counts = counts(&c);
     assert!(
         counts.iter().all(|(replicas, primaries)| (54..=66).contains(replicas) && *primaries == 30),
         "{counts:?}"
@@ -145,7 +148,8 @@ fn replicas_change_their_pool_by_way_of_a_spare_node() {
 
 #[test]
 fn the_removal_of_a_third_replica_ends_a_relocation() {
-    let (mut c, volume) = (cluster("aaa", [(8, vec![0, 1])]), VolumeId(100));
+    let mut c = cluster("aaa", [(8, vec![0, 1])]);
+    let volume = VolumeId(100);
     begin(&mut c, Step { volume, from: NodeId(FIRST), to: (NodeId(FIRST + 2), None) });
     assert!(c.state.volumes[&volume].relocation.is_some());
     propose(&mut c, volume, ProposalKind::Drop(member(FIRST + 1, 1)));

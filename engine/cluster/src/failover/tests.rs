@@ -161,7 +161,8 @@ fn restarted(edit: impl Fn(&mut VolumeReport, &mut VolumeReport)) -> Scene {
     let mut s = Scene::new(Cluster::pair());
     s.c.register(1, 2);
     s.c.register(2, 2);
-    let (mut a, mut b) = (s.c.report(member(1, 1).incarnation), s.c.report(member(2, 1).incarnation));
+    let mut a = s.c.report(member(1, 1).incarnation);
+    let mut b = s.c.report(member(2, 1).incarnation);
     edit(&mut a, &mut b);
     s.renew(member(1, 2), Some(a));
     s.renew(member(2, 2), Some(b));
@@ -258,7 +259,8 @@ fn of_several_live_members_one_that_renewed_lately_is_taken() {
 /// The leader runs the controller only when the standing of the leases, a report or the state has changed.
 #[test]
 fn r1_renewals_leave_the_standing_of_leases_alone_and_each_end_of_a_lease_changes_it() {
-    let (one, two) = (member(1, 1), member(2, 1));
+    let one = member(1, 1);
+    let two = member(2, 1);
     for cause in ["silence", "an unhealthy replica", "the end of the process", "a new leader"] {
         let mut s = Scene::new(Cluster::pair());
         if cause == "a new leader" {

@@ -24,7 +24,8 @@ impl Scene {
     /// This scene with only these volumes and those behind services, and without what no decision reads.
     #[must_use]
     pub fn only(&self, volumes: impl IntoIterator<Item = VolumeId>) -> Self {
-        let (mut ids, all) = (self.state.volumes_behind_services(), &self.state);
+        let mut ids = self.state.volumes_behind_services();
+        let all = &self.state;
         ids.extend(volumes);
         let mut state = ClusterState {
             level: all.level,
@@ -53,7 +54,8 @@ impl Scene {
     /// The volumes in groups that are served or not served together, whichever node dies. The key of a group is its
     /// first volume.
     pub(super) fn alike(&self) -> BTreeMap<VolumeId, Vec<&VolumeRecord>> {
-        let (special, mut groups) = (self.state.volumes_behind_services(), BTreeMap::<_, Vec<_>>::new());
+        let special = self.state.volumes_behind_services();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         for volume in self.state.volumes.values() {
             let standing = |member: &Member| {
                 let said = self.reports.get(&member.node).and_then(|report| report.volumes.get(&volume.id));

@@ -124,7 +124,8 @@ impl Scene {
         {
             return format!("it starts after service {first}, which would not run");
         }
-        let (hosts, listed) = (&self.state.services.hosts, &service.spec.nodes);
+        let hosts = &self.state.services.hosts;
+        let listed = &service.spec.nodes;
         let is_candidate = |node: &&NodeRecord| match listed.is_empty() {
             true => node.kind == NodeKind::Data || hosts.contains(&node.id),
             false => listed.contains(&node.name),

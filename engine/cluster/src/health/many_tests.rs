@@ -34,7 +34,8 @@ fn commit(state: &mut ClusterState, time_ms: u64, op: ClusterOp) {
 
 fn fail_over(state: &mut ClusterState, ms_apart: u64) {
     for (at, volume) in (0..).zip(state.clone().volumes.values()) {
-        let (volume, expected_epoch) = (volume.id, volume.epoch);
+        let expected_epoch = volume.epoch;
+        let volume = volume.id;
         let promote = ClusterOp::Promote { volume, expected_epoch, to: member(2, 1), operator: false };
         commit(state, at * ms_apart, promote);
     }
@@ -123,7 +124,8 @@ fn a_forecast_of_the_volumes_that_differ_equals_that_of_each_volume() {
         Scene { state, voters: [1, 2, 3].map(NodeId).into(), present: [1, 2, 3].map(NodeId).into(), reports }
     };
     let small = scene(42);
-    let (before, losses) = (small.forecast(), small.losses());
+    let before = small.forecast();
+    let losses = small.losses();
     for node in [1, 2] {
         let after = small.without(NodeId(node)).forecast();
         let stops =

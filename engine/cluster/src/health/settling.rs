@@ -38,7 +38,8 @@ impl Settling {
 
     /// The command that is due, if any. `present` are the findings of this moment, the most severe first.
     pub fn decide(&mut self, state: &ClusterState, present: &[OpenFinding], now: Nanos) -> Option<HealthOp> {
-        let (record, before) = (&state.findings, std::mem::take(&mut self.since));
+        let record = &state.findings;
+        let before = std::mem::take(&mut self.since);
         let mut has_settled = |key: &FindingKey, begins: bool| {
             let change = (key.clone(), begins);
             let since = before.get(&change).copied().unwrap_or(now);
@@ -60,7 +61,8 @@ impl Settling {
                 ended.push(key.clone());
             }
         }
-        let (mut begun, mut room) = (Vec::new(), OPEN_MAX.saturating_sub(record.open.len()));
+        let mut begun = Vec::new();
+        let mut room = OPEN_MAX.saturating_sub(record.open.len());
         for finding in present() {
             let key = &finding.key;
             let is_due = match record.get(key) {
@@ -93,7 +95,8 @@ fn sums(state: &ClusterState, present: &[OpenFinding]) -> BTreeMap<FindingKind, 
     let sum = |(kind, others): (FindingKind, Vec<&OpenFinding>)| {
         state.room_for_alike(kind).filter(|room| others.len() > *room)?;
         let count = others.iter().map(|finding| &finding.name).collect::<BTreeSet<_>>().len();
-        let (label, plural) = (kind.label(), if count == 1 { "" } else { "s" });
+        let label = kind.label();
+        let plural = if count == 1 { "" } else { "s" };
         let more = if state.room_for_alike(kind) == Some(ALIKE_MAX) { "" } else { " more" };
         let text = format!("{label}: {count}{more} volume{plural}, for example: {}", others.first()?.text);
         let key = FindingKey { kind, subject: Subject::OtherVolumes };

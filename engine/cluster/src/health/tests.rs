@@ -38,7 +38,8 @@ fn run(c: &mut Cluster, node: u64, progress: Progress) {
     if c.state.services.by_name["db"].run.is_none() {
         c.must(ClusterOp::Service(ServiceOp::Assign { name: "db".into(), node: NodeId(node) }));
     }
-    let (run, by) = (c.state.services.by_name["db"].run.as_ref().unwrap().id, member(node, 1));
+    let run = c.state.services.by_name["db"].run.as_ref().unwrap().id;
+    let by = member(node, 1);
     c.must(ClusterOp::Service(ServiceOp::Report { name: "db".into(), run, by, time: 0, progress }));
 }
 
@@ -47,8 +48,8 @@ fn losses(c: &Cluster, nodes: &[u64]) -> Losses {
         let volumes = [(VOL, c.report(member(node, 1).incarnation))].into();
         (NodeId(node), NodeReport { member: member(node, 1), volumes })
     };
-    let (reports, present) =
-        (nodes.iter().map(report).collect(), nodes.iter().copied().map(NodeId).collect());
+    let reports = nodes.iter().map(report).collect();
+    let present = nodes.iter().copied().map(NodeId).collect();
     Scene { state: c.state.clone(), voters: [1, 2, 3].map(NodeId).into(), present, reports }.losses()
 }
 
@@ -101,8 +102,10 @@ fn a_loss_names_what_stops_and_why_whether_or_not_the_quorum_goes_too() {
 #[test]
 fn in_the_largest_cluster_only_the_volume_of_one_copy_is_a_loss() {
     let c = Cluster::pair();
-    let (state, nodes) = (c.state.clone(), 1..=NODES_MAX as u64);
-    let (voters, present) = ((1..=7).map(NodeId).collect(), nodes.clone().map(NodeId).collect());
+    let state = c.state.clone();
+    let nodes = 1..=NODES_MAX as u64;
+    let voters = (1..=7).map(NodeId).collect();
+    let present = nodes.clone().map(NodeId).collect();
     let mut scene = Scene { state, voters, present, reports: Reports::new() };
     scene.state.volumes.clear();
     for id in nodes.clone() {
@@ -224,8 +227,11 @@ fn a_kind_that_an_earlier_release_cannot_read_waits_for_its_level() {
 
 #[test]
 fn the_record_and_its_commands_stay_small() {
-    let (mut c, mut settling, mut present) = (with_service(&[1]), Settling::default(), Vec::new());
-    let (service, long) = (c.state.services.by_name["db"].clone(), "\"".repeat(999));
+    let mut c = with_service(&[1]);
+    let mut settling = Settling::default();
+    let mut present = Vec::new();
+    let service = c.state.services.by_name["db"].clone();
+    let long = "\"".repeat(999);
     for name in (0..100).map(|number| format!("{number:x<NAME_LEN_MAX$}")) {
         c.state.services.by_name.insert(name.clone(), service.clone());
         for kind in [FindingKind::ServiceDown, FindingKind::NoStandby, FindingKind::ServicePaused] {

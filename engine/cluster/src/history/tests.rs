@@ -46,7 +46,9 @@ fn nothing_is_recorded_below_the_level() {
 
 #[test]
 fn volumes_and_nodes_are_told_in_order_with_the_times_of_their_commands() {
-    let (one, two, mut c) = (member(1, 1), member(2, 1), timed());
+    let one = member(1, 1);
+    let two = member(2, 1);
+    let mut c = timed();
     c.propose_ok(one, ProposalKind::Move(two));
     c.refused(c.promote(two, false));
     c.must(c.promote(one, false));
@@ -79,7 +81,8 @@ fn volumes_and_nodes_are_told_in_order_with_the_times_of_their_commands() {
 
 #[test]
 fn a_service_is_told_from_its_creation_to_the_loss_of_its_node() {
-    let (mut c, name) = (timed(), || "db".to_owned());
+    let mut c = timed();
+    let name = || "db".to_owned();
     let spec = ServiceSpec { start: vec![Step::Exec("true".into())], restarts: 0, ..ServiceSpec::default() };
     c.must(ClusterOp::Service(ServiceOp::Create { name: name(), spec: Box::new(spec), enabled: true }));
     let start = |c: &mut Cluster, node, more: Vec<Progress>| -> LogIndex {

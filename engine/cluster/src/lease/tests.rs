@@ -38,7 +38,9 @@ fn grant(
 #[test]
 fn r33_a_lease_is_over_when_its_own_incarnation_has_ended() {
     let mut c = Cluster::pair();
-    let (first, second, other) = (member(1, 1), member(1, 2), member(2, 1));
+    let first = member(1, 1);
+    let second = member(1, 2);
+    let other = member(2, 1);
     // The notice comes before the election, and the new leader has not waited for the leases of the old one.
     let mut table = LeaseTable::default();
     assert!(table.note_end(first) && !table.note_end(first));
@@ -127,7 +129,8 @@ fn r1_a_grant_confirmed_before_a_promotion_is_useless_after_it() {
     let mut table = settled(&c);
     let mut old = NodeLease::new(NodeId(1), member(1, 1).incarnation);
     old.on_send(1, ms(10_000));
-    let (confirmed, applied_at_node) = (c.state.applied, c.state.applied);
+    let confirmed = c.state.applied;
+    let applied_at_node = c.state.applied;
     let id = table.exclude(VOL, NodeId(1), c.epoch());
     assert!(table.lease_over(&c.state, VOL, member(1, 1), ms(10_000)));
     let op = c.promote(member(2, 1), false);
@@ -254,8 +257,12 @@ proptest! {
         let mut at_node = c.state.clone();
         let mut table = settled(&c);
         let mut node = NodeLease::new(NodeId(1), member(1, 1).incarnation);
-        let (mut now, mut nonce) = (2000u64, 0u64);
-        let (mut asked, mut confirmed, mut granted, mut pending) = (None, None, None, None);
+        let mut now = 2000u64;
+        let mut nonce = 0u64;
+        let mut asked = None;
+        let mut confirmed = None;
+        let mut granted = None;
+        let mut pending = None;
         for step in steps {
             match step {
                 Step::Pass(n) => now += n,
@@ -305,8 +312,10 @@ proptest! {
 
 #[test]
 fn r1_a_long_lease_is_forgotten_only_when_it_and_its_services_are_over_and_it_was_not_set_again() {
-    let (mut c, mut shortening) = (Cluster::pair(), Shortening::default());
-    let (long, short) = (Duration::from_secs(60), Duration::from_secs(1));
+    let mut c = Cluster::pair();
+    let mut shortening = Shortening::default();
+    let long = Duration::from_secs(60);
+    let short = Duration::from_secs(1);
     let there_and_back = |c: &mut Cluster| [long, short].map(|lease| c.must(ClusterOp::SetLease { lease }));
     let mut wait = |c: &Cluster, start: Nanos| {
         let end = start.after(with_drift(long + GRACE + FENCE_TIME));

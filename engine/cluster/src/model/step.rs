@@ -245,7 +245,8 @@ impl Bounds {
         } else {
             state.applied = index;
         }
-        let (old, new) = (volume(s.committed()).clone(), volume(&state).clone());
+        let old = volume(s.committed()).clone();
+        let new = volume(&state).clone();
         if let (Some(was), Some(is)) = (old.primary, new.primary)
             && was != is
         {
@@ -544,7 +545,8 @@ fn propose_removal(s: &mut State, n: u8) -> Option<()> {
 fn propose_join(s: &mut State, n: u8) -> Option<()> {
     let (_, leadership) = s.leader()?;
     let v = volume(s.seen_by(n)).clone();
-    let (me, joiner) = (s.me(n), other(n));
+    let me = s.me(n);
+    let joiner = other(n);
     ensure(s.serves(n) && s.node(joiner).up && v.member(id(joiner)).is_none())?;
     ensure(s.node(n).pending.is_none())?;
     let op = Op::Join { by: me, who: s.me(joiner), epoch: v.epoch.0 };
@@ -566,7 +568,10 @@ fn crash(s: &mut State, n: u8) -> Option<()> {
     s.crashes_left -= 1;
     let lease = NodeLease::new(id(n), Incarnation::default());
     let node = s.node_mut(n);
-    (node.up, node.lead, node.pending, node.lease) = (false, None, None, lease);
+    node.up = false;
+    node.lead = None;
+    node.pending = None;
+    node.lease = lease;
     Some(())
 }
 

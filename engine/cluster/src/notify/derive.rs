@@ -136,7 +136,8 @@ fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -
     if let (Some(cause), Some(from), Some(to)) = (cause, before.primary_last, now.primary)
         && now.reign != before.reign
     {
-        let (from, to) = (state.node_label(from.node), state.node_label(to.node));
+        let from = state.node_label(from.node);
+        let to = state.node_label(to.node);
         let what = if from == to {
             format!("is served by {to} again")
         } else {
@@ -175,7 +176,8 @@ fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<C
             && before.failures.get(&run.node).map(|before| before.count) != Some(failures.count)
         {
             let next = if failures.barred { "is barred from that node" } else { "is restarted" };
-            let (count, why) = (failures.count, run.ending.as_deref().unwrap_or_default());
+            let count = failures.count;
+            let why = run.ending.as_deref().unwrap_or_default();
             changes.push(Change::Event(
                 NoticeKind::ServiceFailed,
                 format!("failed on {node} and {next} (failure {count}): {why}"),

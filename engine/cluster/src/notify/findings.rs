@@ -55,8 +55,10 @@ pub(crate) fn end(state: &mut ClusterState, key: &FindingKey, ending: Ending) ->
 pub(super) fn in_sync(state: &ClusterState, subject: &Subject) -> Option<String> {
     let Subject::Replica(volume, node) = subject else { return None };
     let volume = state.volumes.get(volume).filter(|volume| volume.member(*node).is_some())?;
-    let (name, node) = (&volume.name, state.node_label(*node));
-    let (members, replicas) = (volume.in_sync.len(), volume.replicas.len());
+    let name = &volume.name;
+    let node = state.node_label(*node);
+    let members = volume.in_sync.len();
+    let replicas = volume.replicas.len();
     Some(format!("volume {name} is in sync on {node}; replicas in sync: {members} of {replicas}"))
 }
 

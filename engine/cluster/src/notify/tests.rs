@@ -56,7 +56,8 @@ fn nothing_is_stored_while_notifications_are_off() {
 
 #[test]
 fn a_volume_tells_of_what_nobody_planned() {
-    let (one, two) = (member(1, 1), member(2, 1));
+    let one = member(1, 1);
+    let two = member(2, 1);
     let mut c = configured(Cluster::new(&[1, 2]));
     c.propose_ok(one, ProposalKind::Join(two));
     c.propose_ok(one, ProposalKind::Move(two));

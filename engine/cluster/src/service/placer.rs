@@ -113,7 +113,8 @@ struct PlacementRound<'a> {
 impl PlacementRound<'_> {
     fn of_all(mut self) -> Vec<ServiceOp> {
         let services = &self.state.services;
-        let (mut groups, mut ops) = (Vec::<ServiceGroup<'_>>::new(), Vec::new());
+        let mut groups = Vec::<ServiceGroup<'_>>::new();
+        let mut ops = Vec::new();
         for (name, service) in
             services.by_name.iter().filter(|(_, s)| s.enabled && !services.leaves_alone(s) && s.run.is_none())
         {

@@ -52,7 +52,8 @@ impl Services {
     /// instance waits only for the services on its own node.
     #[must_use]
     pub(crate) fn running_after(&self, name: &str) -> Option<&String> {
-        let (only_on, name) = (self.by_name.get(name).and_then(|first| first.only_on), base_name(name));
+        let only_on = self.by_name.get(name).and_then(|first| first.only_on);
+        let name = base_name(name);
         let holds_up = |s: &Service| {
             s.run.as_ref().is_some_and(|run| only_on.is_none_or(|node| node == run.node))
                 && !s.paused

@@ -84,7 +84,8 @@ impl Rig {
     }
 
     fn grant(&mut self, node: u64) -> Result<LeaseGrant, Refused> {
-        let (state, now) = (&self.c.state, self.now);
+        let state = &self.c.state;
+        let now = self.now;
         let by = member(node, state.newest(NodeId(node)).unwrap().boot);
         self.placer
             .grant(state, by.node, now, || self.table.grant(state, LEADERSHIP, LogIndex(0), by, 0, now))
@@ -97,7 +98,8 @@ impl Rig {
     }
 
     fn report_of(&self, name: &str, run: &Run, progress: Progress) -> ServiceOp {
-        let (by, time) = (member(run.node.0, 1), self.now.0 / 1_000_000_000);
+        let by = member(run.node.0, 1);
+        let time = self.now.0 / 1_000_000_000;
         ServiceOp::Report { name: name.into(), run: run.id, by, time, progress }
     }
 
@@ -147,7 +149,8 @@ impl Rig {
     }
 
     fn attach(&mut self, client: &str) {
-        let (client, by) = (client.into(), member(1, 1));
+        let client = client.into();
+        let by = member(1, 1);
         self.c.must(ClusterOp::Attach { volume: VOL, client, by, tenure: None, writes: true });
     }
 }
@@ -456,7 +459,8 @@ fn what_does_not_fit_is_refused_with_the_reason() {
 fn the_largest_services_fit_beside_the_largest_state() {
     let mut run = Run::new(LogIndex(u64::MAX), NodeId(1000), 0);
     run.end(Level::NEWEST, Author::Supervisor, &"\u{1}\u{e4}".repeat(REASON_BYTES_MAX));
-    let (node, reason) = ("n".repeat(NAME_LEN_MAX), run.ending.clone().unwrap());
+    let node = "n".repeat(NAME_LEN_MAX);
+    let reason = run.ending.clone().unwrap();
     let past = PastRun {
         node,
         started: Some(1 << 32),

@@ -123,7 +123,8 @@ impl BackupRecord {
     /// The record of each directory, by its path, at any feature level.
     #[must_use]
     pub fn targets(&self) -> Cow<'_, BTreeMap<String, Target>> {
-        let (mut all, mut interval_s) = (Cow::Borrowed(&self.by_place), self.interval_s);
+        let mut all = Cow::Borrowed(&self.by_place);
+        let mut interval_s = self.interval_s;
         let runs = self.last.iter().map(|run| (run, None));
         for (run, why) in runs.chain(self.failed.iter().map(|(run, why)| (run, Some(why.clone())))) {
             all.to_mut().entry(place_of(&run.place)).or_default().note(run.time, why, interval_s.take());
@@ -139,7 +140,8 @@ impl Target {
         if failure.is_none() && !times.contains(&time) {
             times.push(time);
             times.drain(..times.len().saturating_sub(TIMES_MAX));
-            (*count, *oldest) = (count.saturating_add(1), oldest.or(Some(time)));
+            *count = count.saturating_add(1);
+            *oldest = oldest.or(Some(time));
         }
         let is_repeated = self.failed.as_ref().is_some_and(|last| last.is_repeated || last.time != time);
         self.failed = failure.map(|why| Failure { time, why, is_repeated });

@@ -114,7 +114,8 @@ impl VolumeRecord {
         let grants =
             self.grants.as_ref().filter(|_| self.unfinished().is_none() && !mutated(Mutation::R37))?;
         (grants.of(host) != Some(Access::ReadWrite)).then(|| {
-            let (name, words) = (&self.name, grants.words());
+            let name = &self.name;
+            let words = grants.words();
             format!("{host} may not write: volume {name} is {words}; see `blkrepl volume grant --help`")
         })
     }
@@ -147,7 +148,8 @@ impl VolumeRecord {
         if let Some(left) = self.pair().map(|pair| pair[usize::from(!has_moved)].clone()) {
             self.release(index, &left);
         }
-        (self.shared, self.grants) = (false, None);
+        self.shared = false;
+        self.grants = None;
     }
 
     /// The invariant of the grants that is broken, if any.

@@ -67,7 +67,8 @@ impl ClusterState {
         let Names { of, by_name, by_stem } = &mut self.names;
         for (id, old, new) in self.volumes.differences(of) {
             for (index, key) in [(&mut *by_name, name as Key), (&mut *by_stem, VolumeRecord::file_stem)] {
-                let (old, new) = (old.map(key), new.map(key));
+                let old = old.map(key);
+                let new = new.map(key);
                 if old == new {
                     continue;
                 }

@@ -112,7 +112,8 @@ impl PlanSettings {
     /// # Errors
     /// Names the wrong setting.
     pub fn check(&self) -> Result<(), Refused> {
-        let (to, mut times) = (&self.to, [self.every_s, self.check_every_s].into_iter().flatten());
+        let to = &self.to;
+        let mut times = [self.every_s, self.check_every_s].into_iter().flatten();
         let is_plain = to.starts_with('/') && *to == place_of(to) && to.split('/').all(|part| part != "..");
         let why = if !is_plain || !(2..=TO_BYTES_MAX).contains(&to.len()) {
             format!(

@@ -55,7 +55,8 @@ proptest! {
     #[test]
     fn r17_a_copy_has_what_it_is_said_to_have_in_common(steps in prop::collection::vec(step(), 1..40)) {
         let mut volume = Cluster::pair().vol().clone();
-        let (mut epoch, mut lineage) = (1, volume.lineage.0);
+        let mut epoch = 1;
+        let mut lineage = volume.lineage.0;
         let mut present: Past = vec![(epoch, lineage)];
         let mut copies = vec![present.clone(); 4];
         let mut went_back = false;
@@ -85,7 +86,8 @@ proptest! {
             }
             prop_assert_eq!(volume.lineage, LineageId(lineage));
             for copy in &copies {
-                let (shared, common) = (volume.shared_epoch(&report(copy)).0, common(copy, &present));
+                let shared = volume.shared_epoch(&report(copy)).0;
+                let common = common(copy, &present);
                 let exact = !went_back || report(copy).lineage == volume.lineage;
                 prop_assert!(shared <= common, "{} of {:?} with {:?}", shared, copy, present);
                 prop_assert!(!exact || shared == common, "only {} of {:?} with {:?}", shared, copy, present);

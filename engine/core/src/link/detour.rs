@@ -121,7 +121,8 @@ impl Detour {
             if is_small && keeps_up(lane.link) {
                 return Route::Link(lane, None);
             }
-            (self.sends, self.streak) = (None, 0);
+            self.sends = None;
+            self.streak = 0;
             return Route::Return(lane);
         }
         if !is_crowded || self.streak < STREAK_MIN {
@@ -145,7 +146,8 @@ impl Detour {
                 link.map_or(Route::Dial(reactor), |link| Route::Bind(link, Signal::Bind { channel, own }))
             }
             End::Answering { has_offered: has_offered @ false } => {
-                (*has_offered, self.stays) = (true, true);
+                *has_offered = true;
+                self.stays = true;
                 Route::Offer(board.offer(own))
             }
             End::Dialing { .. } | End::Answering { .. } => Route::Own,

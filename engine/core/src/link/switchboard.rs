@@ -133,7 +133,8 @@ impl Switchboard {
     /// Handles the other node's [`Signal::Bind`], and returns the answer, if it asks for one. Only the process at the
     /// other end of the session can bind the channel, and only to a link with the same protection.
     pub fn handle_bind(&mut self, link: u64, channel: u64, theirs: u64) -> Option<Signal> {
-        let (far, state) = (self.links.get(&link)?.far, self.channels.get_mut(&channel)?);
+        let far = self.links.get(&link)?.far;
+        let state = self.channels.get_mut(&channel)?;
         let is_same = (state.far.member, state.far.is_plain) == (far.member, far.is_plain);
         if !is_same || state.theirs.is_some() || state.link.is_some_and(|own| own != link) {
             return None;
@@ -167,7 +168,8 @@ impl Switchboard {
         }
         self.check_at = now.after(CHECK_INTERVAL);
         for link in self.links.values_mut() {
-            (link.silent, link.unused) = (link.silent + 1, link.unused + 1);
+            link.silent = link.silent + 1;
+            link.unused = link.unused + 1;
         }
         for id in self.channels.values().filter_map(|state| state.link) {
             self.links.entry(id).and_modify(|link| link.unused = 0);

@@ -118,7 +118,8 @@ impl PagedBitmap {
         let mut bitmap = Self::new_clear(area, layout.area(area).bits(), volume, layout);
         bitmap.since = since;
         for group in &mut bitmap.groups {
-            (group.seq, group.slots_bad) = (SEQ_MADE, if written { 0 } else { 0b11 });
+            group.seq = SEQ_MADE;
+            group.slots_bad = if written { 0 } else { 0b11 };
         }
         bitmap.unsaved.retain(|_| !written);
         bitmap
@@ -135,7 +136,8 @@ impl PagedBitmap {
         assert_eq!(bits, place.bits(), "bits of the {area}");
         let group = |g| Group { bits: content(place.bits_of(g)), seq: 0, slot_next: 0, slots_bad: 0b11 };
         let groups = (0..place.groups()).map(group).collect();
-        let (unsaved, short) = (BTreeSet::new(), BTreeSet::new());
+        let unsaved = BTreeSet::new();
+        let short = BTreeSet::new();
         Self { area, volume, place, since: Epoch(0), groups, count: 0, unsaved, short }
     }
 
@@ -245,7 +247,8 @@ impl PagedBitmap {
         for run in runs {
             let end = run.start.checked_add(run.count);
             if run.count == 0 || end.is_none_or(|end| end > self.len()) {
-                let (start, count) = (run.start, run.count);
+                let start = run.start;
+                let count = run.count;
                 return Err(RunOutside { area: self.area, start, count, len: self.len() });
             }
         }

@@ -162,7 +162,8 @@ impl PagedBitmap {
     }
 
     fn judge(&self, group: u32, pair: &[u8]) -> Judged {
-        let (pages, since) = ([None; PAGES_PER_GROUP], Epoch(0));
+        let pages = [None; PAGES_PER_GROUP];
+        let since = Epoch(0);
         let mut judged = Judged { pages, since, seq: 0, slots_bad: 0, won: [0; 2] };
         // The intent map belongs to no replica slot, so its `since` is always 0.
         let sound =

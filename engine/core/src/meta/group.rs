@@ -254,7 +254,8 @@ mod tests {
             let pages: [Option<PageWords>; PAGES_PER_GROUP] = std::array::from_fn(|i| pages[i].map(words));
             let group = GroupBits::from_pages(len, &pages);
             let bit_of = |bit: usize| {
-                let (page, bit) = (bit / (PAGE_WORDS * 64), bit % (PAGE_WORDS * 64));
+                let page = bit / (PAGE_WORDS * 64);
+                let bit = bit % (PAGE_WORDS * 64);
                 pages[page].is_none_or(|words| words[bit / 64] >> (bit % 64) & 1 == 1)
             };
             let model: Vec<bool> = (0..len as usize).map(bit_of).collect();

@@ -75,7 +75,8 @@ impl Iterator for GrowthWrites {
                 return Some((offset, bytes));
             }
             let (area, since) = self.areas.pop()?;
-            let (old, new) = (self.from.map_or(0, |from| from.area(area).groups()), self.to.area(area));
+            let old = self.from.map_or(0, |from| from.area(area).groups());
+            let new = self.to.area(area);
             let mut clear = PagedBitmap::unwritten(area, new.bits(), self.volume, &self.to, GroupBits::clear);
             clear.since = since;
             self.current = Some((clear, old));
@@ -161,7 +162,8 @@ mod tests {
                         write(&mut file, map.encode_group(group));
                     }
                 }
-                let (before, used) = (read(&file, &OTHERS), blocks);
+                let before = read(&file, &OTHERS);
+                let used = blocks;
                 prop_assert_eq!(before.damaged_pages, 0);
                 blocks += more;
                 let to = image.layout().grown(&geometry(blocks));
@@ -200,7 +202,8 @@ mod tests {
     /// An uncommitted growth has written a new group as clear. A later write of that group must supersede those pages.
     #[test]
     fn what_is_saved_of_a_new_group_counts_whatever_a_growth_has_written() {
-        let (made, slot) = (Layout::new(&geometry(100)), ReplicaSlot(3));
+        let made = Layout::new(&geometry(100));
+        let slot = ReplicaSlot(3);
         let layout = made.grown(&geometry(40_000));
         let mut image = Image::fresh(blank(ReplicaSlot(1), geometry(100)), &[(slot, Epoch(0))], true);
         let mut file = File::new();

@@ -73,8 +73,10 @@ impl Image {
     /// If a slot is out of range.
     #[must_use]
     pub fn fresh(superblock: Superblock, others: &[(ReplicaSlot, Epoch)], base_zero: bool) -> Self {
-        let (layout, volume) = (superblock.layout(), superblock.volume);
-        let (regions, blocks) = (superblock.geometry.regions(), superblock.geometry.blocks());
+        let layout = superblock.layout();
+        let volume = superblock.volume;
+        let regions = superblock.geometry.regions();
+        let blocks = superblock.geometry.blocks();
         let make = if base_zero { PagedBitmap::new_clear } else { PagedBitmap::new_full };
         let bitmap_for = |(slot, since): &(ReplicaSlot, Epoch)| {
             let mut bitmap = make(Area::Dirty(*slot), blocks, volume, &layout);
@@ -128,8 +130,10 @@ impl Image {
         let (mut superblock, trust, note) = read_superblock(read_at)?;
         // Decided here, since a broken seal clears the clean mark later. What has changed at rest is not in doubt.
         superblock.sums.is_settled &= superblock.clean.is_some();
-        let (layout, volume) = (superblock.layout(), superblock.volume);
-        let (regions, blocks) = (superblock.geometry.regions(), superblock.geometry.blocks());
+        let layout = superblock.layout();
+        let volume = superblock.volume;
+        let regions = superblock.geometry.regions();
+        let blocks = superblock.geometry.blocks();
         let mut notes: Vec<String> = note.into_iter().collect();
         let mut damaged_pages = 0_u32;
         let mut read = |area: Area, bits: u64| {
@@ -211,7 +215,9 @@ impl Image {
     pub fn forget_store(&mut self) {
         if self.superblock.geometry.store().is_some() {
             self.superblock.set_store(None);
-            (self.store, self.superblock.clean, self.superblock.os_boot) = (None, None, 0);
+            self.store = None;
+            self.superblock.clean = None;
+            self.superblock.os_boot = 0;
         }
     }
 

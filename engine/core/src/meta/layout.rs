@@ -181,7 +181,8 @@ impl AreaLayout {
         let mut next = 0;
         std::iter::from_fn(move || {
             let first = (next < self.groups).then_some(next)?;
-            let (start, count) = (self.group_offset(first, 0), self.adjacent(first));
+            let start = self.group_offset(first, 0);
+            let count = self.adjacent(first);
             next += count;
             Some(start..start + u64::from(count) * PAIR_BYTES)
         })
@@ -213,7 +214,8 @@ impl Layout {
     /// The layout of a new file for this geometry.
     #[must_use]
     pub fn new(geometry: &Geometry) -> Self {
-        let (regions, blocks) = (geometry.regions(), geometry.blocks());
+        let regions = geometry.regions();
+        let blocks = geometry.blocks();
         Self { made: Made { intent: groups(regions), dirty: groups(blocks) }, regions, blocks }
     }
 
@@ -312,14 +314,16 @@ mod tests {
             blocks in 1u64..100_000, more in prop::collection::vec(1u64..1_500_000, 1..4), region in 16u32..=26,
         ) {
             let geometry = |blocks: u64| Geometry::new(blocks * 4096, 4096, 1 << region).unwrap();
-            let (mut layout, mut blocks) = (Layout::new(&geometry(blocks)), blocks);
+            let mut layout = Layout::new(&geometry(blocks));
+            let mut blocks = blocks;
             for more in more {
                 let before = layout;
                 blocks += more;
                 layout = layout.grown(&geometry(blocks));
                 let mut taken = BTreeSet::new();
                 for area in areas() {
-                    let (old, new) = (before.area(area), layout.area(area));
+                    let old = before.area(area);
+                    let new = layout.area(area);
                     prop_assert_eq!(new.bits(), Layout::new(&geometry(blocks)).area(area).bits());
                     let mut group = 0;
                     while group < new.groups() {

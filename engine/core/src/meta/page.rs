@@ -151,7 +151,8 @@ mod tests {
             expected.extend(seq.to_le_bytes());
             expected.extend(since[1].to_le_bytes());
             let bits: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-            let (volume, offset) = (here.volume.0.to_le_bytes(), here.offset.to_le_bytes());
+            let volume = here.volume.0.to_le_bytes();
+            let offset = here.offset.to_le_bytes();
             let covered = [&volume[..], &offset, &expected, &bits].concat();
             expected.extend(crc32fast::hash(&covered).to_le_bytes());
             expected.extend(bits);

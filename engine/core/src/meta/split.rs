@@ -49,7 +49,8 @@ pub(crate) struct SplitBitmap {
 
 /// The bits of `start .. start + count` that a part of `len` bits from `base` has, counted from `base`.
 fn within(base: u64, len: u64, start: u64, count: u64) -> Option<Run> {
-    let (from, to) = (start.max(base), start.saturating_add(count).min(base + len));
+    let from = start.max(base);
+    let to = start.saturating_add(count).min(base + len);
     (from < to).then(|| Run { start: from - base, count: to - from })
 }
 

@@ -76,8 +76,8 @@ impl SumsFill {
     /// The bytes of the groups between two file offsets, each of which is [`SUMS_START`] plus whole groups.
     #[must_use]
     pub fn bytes(&self, from: u64, to: u64) -> Vec<u8> {
-        let ([first, end], mut out) =
-            ([from, to].map(|at| (at - SUMS_START) / META_GROUP_LEN as u64), Vec::new());
+        let [first, end] = [from, to].map(|at| (at - SUMS_START) / META_GROUP_LEN as u64);
+        let mut out = Vec::new();
         (first..end).for_each(|group| self.id.encode_group(group, &self.sums(group), &mut out));
         out
     }
@@ -259,10 +259,12 @@ mod tests {
         #[test]
         fn a_page_is_valid_only_unchanged_in_its_place_and_file(bit in 0..META_PAGE_LEN * 8, seed in any::<u32>()) {
             let sums: GroupSums = std::array::from_fn(|n| Sum(seed ^ u32::try_from(n).unwrap()));
-            let (mut bytes, mut found) = (Vec::new(), [Sum::UNKNOWN; PAGE_SUMS]);
+            let mut bytes = Vec::new();
+            let mut found = [Sum::UNKNOWN; PAGE_SUMS];
             ID.encode_group(3, &sums, &mut bytes);
             prop_assert_eq!(bytes.len(), META_GROUP_LEN);
-            let (page, at) = (&mut bytes[META_PAGE_LEN..2 * META_PAGE_LEN], group_offset(3) + 512);
+            let page = &mut bytes[META_PAGE_LEN..2 * META_PAGE_LEN];
+            let at = group_offset(3) + 512;
             prop_assert!(ID.decode_page(at, page, &mut found));
             prop_assert_eq!(&found[..], &sums[PAGE_SUMS..2 * PAGE_SUMS]);
             prop_assert!(!ID.decode_page(at + 512, page, &mut found) && !ID.decode_page(at, &[0; 512], &mut found));
@@ -276,7 +278,9 @@ mod tests {
         fn either_copy_of_a_record_is_enough(bit in 0usize..136 * 8, copy in 0usize..2, spans in of(0u64..2)) {
             let file_len = sums_file_len(5000);
             let counts = DamageCounts { damaged: 4, healed: 3, adopted: 2, damaged_at: 1 };
-            let (bad, uncovered, unconverted) = (scattered(3), scattered(1), spans.map(scattered));
+            let bad = scattered(3);
+            let uncovered = scattered(1);
+            let unconverted = spans.map(scattered);
             let record = SumsRecord { blank_from: 7, file_len, counts, bad, uncovered, unconverted };
             let mut file = file_with(&record);
             prop_assert!(read(ID, &file, file_len).is_some_and(|image| image.is_whole));

@@ -181,7 +181,8 @@ impl SumsMark {
 
     /// Records a new file for a part. `generation` is not 0.
     pub fn begin(&mut self, part: Part, generation: u64, epoch: Epoch) {
-        (self.generations[part as usize], self.epoch) = (generation, epoch);
+        self.generations[part as usize] = generation;
+        self.epoch = epoch;
     }
 
     /// Records that a part has no sums.

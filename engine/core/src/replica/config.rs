@@ -151,7 +151,8 @@ impl Replica {
                 self.local.has_failed_clients(member, self.primary.is_some());
             }
         }
-        let (was, is) = (old.in_sync.contains(&self.local.me), config.in_sync.contains(&self.local.me));
+        let was = old.in_sync.contains(&self.local.me);
+        let is = config.in_sync.contains(&self.local.me);
         if !was && is {
             self.secondary.has_joined(&mut self.local, &config.in_sync);
         }

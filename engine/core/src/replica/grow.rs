@@ -83,7 +83,8 @@ impl Replica {
         }
         let to = self.local.geometry.of_size(size)?;
         let committed = self.local.config.as_ref().map_or(0, |config| config.geometry.size());
-        (self.growing.wanted, self.growing.failure) = (to.size().max(committed), None);
+        self.growing.wanted = to.size().max(committed);
+        self.growing.failure = None;
         self.maintain();
         Ok(())
     }
@@ -96,7 +97,8 @@ impl Replica {
         if self.growing.ready.size() >= config.geometry.size() {
             return self.take_size(config.geometry.with_store(self.local.geometry.store()));
         }
-        (self.growing.wanted, self.growing.failure) = (self.growing.wanted.max(config.geometry.size()), None);
+        self.growing.wanted = self.growing.wanted.max(config.geometry.size());
+        self.growing.failure = None;
         self.withdraw("it gets ready for the larger volume first");
     }
 
@@ -118,7 +120,8 @@ impl Replica {
         for (slot, since) in self.local.store.slots_given() {
             let written = self.growing.slots.contains(&(slot, since));
             let Some(bitmap) = self.local.store.dirty_mut(slot).map(|b| &mut b.volume) else { continue };
-            let (before, lacks_all) = (bitmap.len(), bitmap.count() == bitmap.len());
+            let before = bitmap.len();
+            let lacks_all = bitmap.count() == bitmap.len();
             bitmap.grow(&layout, written);
             if lacks_all {
                 // The replica in this slot may have been added when the volume already had this size, so its disk may
@@ -150,7 +153,8 @@ impl Replica {
     }
 
     fn begin_growing(&mut self) {
-        let (from, wanted) = (self.growing.ready, self.growing.wanted);
+        let from = self.growing.ready;
+        let wanted = self.growing.wanted;
         if wanted <= from.size() || self.growing.failure.is_some() {
             return;
         }
@@ -179,11 +183,14 @@ impl Replica {
             }
             return;
         }
-        let (now, hurries, ready) = (self.local.now, self.local.must_grow(), self.growing.ready);
+        let now = self.local.now;
+        let hurries = self.local.must_grow();
+        let ready = self.growing.ready;
         let work = self.growing.work.as_mut().expect(IS_GROWING);
         match (&mut work.step, result) {
             (GrowStep::Extend, DiskResult::Extended { identity, zero }) => {
-                let (next, end) = (ready.blocks(), work.to.blocks());
+                let next = ready.blocks();
+                let end = work.to.blocks();
                 if !zero {
                     work.total = (end - next) * u64::from(ready.block_size());
                     work.step = GrowStep::Zero(Zeroing::new(BlockRange::between(next, end), now));
@@ -213,9 +220,11 @@ impl Replica {
 
     fn write_groups(&mut self) {
         let superblock = self.local.store.superblock();
-        let (volume, layout) = (superblock.volume, superblock.layout());
+        let volume = superblock.volume;
+        let layout = superblock.layout();
         let work = self.growing.work.as_mut().expect(IS_GROWING);
-        let (from, to) = (layout.grown(&self.growing.ready), layout.grown(&work.to));
+        let from = layout.grown(&self.growing.ready);
+        let to = layout.grown(&work.to);
         let groups = MetaGrowth::new(volume, from, to, &work.slots);
         work.total += groups.byte_len();
         work.step = GrowStep::Metadata(Box::new(groups));

@@ -174,7 +174,8 @@ impl Replica {
     /// its socket is still open.
     pub(super) fn tick_peers(&mut self) {
         let limit = self.local.settings().peer_timeout;
-        let (now, every) = (self.local.now, self.ping_interval(self.is_idle()));
+        let now = self.local.now;
+        let every = self.ping_interval(self.is_idle());
         let hung = self.local.peers.values().filter(|peer| peer.silence(now) >= limit * HUNG_FACTOR);
         let hung: Vec<_> = hung.filter_map(|peer| peer.session).collect();
         for session in hung {

@@ -68,7 +68,8 @@ impl Stall {
 
     /// Forgets the present stall, because its requests are no longer waited for.
     pub(super) fn end(&mut self) {
-        (self.present, self.shared) = (Duration::ZERO, Duration::ZERO);
+        self.present = Duration::ZERO;
+        self.shared = Duration::ZERO;
     }
 
     pub(super) fn tick(&mut self, now: Nanos, owes: Owes, peer_timeout: Duration) {
@@ -79,7 +80,10 @@ impl Stall {
         }
         match owes {
             Owes::Nothing => self.end(),
-            Owes::Shared => (self.present, self.shared) = (self.present + TICK, self.shared + TICK),
+            Owes::Shared => {
+                self.present += TICK;
+                self.shared += TICK;
+            }
             Owes::Alone => self.present += TICK,
             Owes::Unknown => {}
         }

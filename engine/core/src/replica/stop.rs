@@ -42,7 +42,8 @@ impl Replica {
         match &self.local.stop {
             Stop::No | Stop::Done => {}
             Stop::Leaving { until, told } => {
-                let (until, told) = (*until, *told);
+                let until = *until;
+                let told = *told;
                 self.pump_leaving(until, told);
             }
             Stop::Draining { until } => {
@@ -86,7 +87,8 @@ impl Replica {
             }
             Stop::Saving { clean: false, .. } => self.stopped(),
             Stop::Saving { tickets, .. } if tickets.iter().all(|t| self.local.store.redeemed(*t)) => {
-                let (incarnation, epoch) = (self.local.incarnation(), self.local.store.superblock().epoch);
+                let incarnation = self.local.incarnation();
+                let epoch = self.local.store.superblock().epoch;
                 let has_doubt = self.local.sums.has_doubt();
                 let version = self.local.store.change_superblock(|sb| {
                     sb.sums.is_settled = sb.sums.is_used() && !has_doubt;

@@ -66,7 +66,8 @@ fn covers(store: Option<Store>, other: Store) -> bool {
 
 impl StoreRoom {
     pub(super) fn new(store: Option<Store>, identity: DataIdentity) -> Self {
-        let (slots, exists) = (Vec::new(), store.is_some());
+        let slots = Vec::new();
+        let exists = store.is_some();
         Self {
             ready: store,
             identity,
@@ -111,7 +112,8 @@ impl Replica {
             return Err(CommandError::OtherStore);
         }
         self.room.wanted = [store, committed].into_iter().flatten().max_by_key(|store| store.size);
-        (self.room.failure, self.local.last_active) = (None, now);
+        self.room.failure = None;
+        self.local.last_active = now;
         self.maintain();
         Ok(())
     }
@@ -135,7 +137,9 @@ impl Replica {
         {
             self.local.change_sizes(|superblock| superblock.set_store(None));
             self.local.follow_sums(false);
-            (self.room.ready, self.room.wanted, self.room.failure) = (None, None, None);
+            self.room.ready = None;
+            self.room.wanted = None;
+            self.room.failure = None;
         }
         let Some(named) = named.filter(|_| self.local.lacks_store()) else {
             if named.is_none() && self.local.broken_store.take().is_some() {
@@ -238,7 +242,8 @@ impl Replica {
             _ => return,
         };
         if from.is_none() {
-            (room.ready, room.exists) = (None, to.is_some());
+            room.ready = None;
+            room.exists = to.is_some();
             room.is_late = !self.local.is_member() || self.local.named_store().is_some();
         }
         let slots =
@@ -249,7 +254,8 @@ impl Replica {
 
     /// Handles the completion of a disk operation of the preparation, and advances to the next step.
     pub(super) fn store_room_done(&mut self, result: Result<DiskResult, DiskErrorKind>) {
-        let (now, hurries) = (self.local.now, self.local.must_grow());
+        let now = self.local.now;
+        let hurries = self.local.must_grow();
         let Some((mut work, to)) = self.take_work() else { return };
         match (&mut work.step, result) {
             (_, Err(kind)) => {
@@ -266,7 +272,8 @@ impl Replica {
                 let from = work.from.map_or(0, |from| from.size);
                 if !zero {
                     let new = BlockRange::between(STORE_START + from / BLOCK, STORE_START + to.size / BLOCK);
-                    (work.total, work.step) = (to.size - from, Step::Zero(Zeroing::new(new, now)));
+                    work.total = to.size - from;
+                    work.step = Step::Zero(Zeroing::new(new, now));
                 }
             }
             (Step::Zero(zeroing), Ok(_)) => {

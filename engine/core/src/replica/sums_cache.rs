@@ -64,7 +64,8 @@ impl Share {
 
     /// Records that the table holds so many groups now.
     pub(crate) fn set(&mut self, groups: usize) {
-        let (totals, before) = (&self.cache.0, std::mem::replace(&mut self.groups, groups));
+        let totals = &self.cache.0;
+        let before = std::mem::replace(&mut self.groups, groups);
         totals.groups.fetch_add(groups.wrapping_sub(before), Relaxed);
         totals.holders.fetch_add(usize::from(groups > 0).wrapping_sub(usize::from(before > 0)), Relaxed);
     }
@@ -89,7 +90,8 @@ mod tests {
     #[test]
     fn only_a_table_with_more_than_its_share_gives_way_and_only_beyond_the_limit() {
         let cache = SumsCache::new(100 * 4096);
-        let (mut large, mut small) = (Share::new(cache.clone()), Share::new(cache));
+        let mut large = Share::new(cache.clone());
+        let mut small = Share::new(cache);
         large.set(90);
         small.set(10);
         assert!(!large.is_exceeded() && !small.is_exceeded());

@@ -40,7 +40,8 @@ impl Zeroing {
     /// Handles the end of a request, and returns the number of its blocks. Half of the disk's time is left to the
     /// clients, unless the replica `hurries`, because it executes no requests until it is prepared.
     pub(super) fn advance(&mut self, now: Nanos, hurries: bool) -> u64 {
-        let (took, piece) = (now.since(self.asked.take().unwrap_or(now)), self.piece());
+        let took = now.since(self.asked.take().unwrap_or(now));
+        let piece = self.piece();
         self.next = piece.end();
         self.count = match took {
             took if took < TIME.0 => (self.count * 2).min(BLOCKS.2),

@@ -96,7 +96,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_set_of_numbers(steps in prop::collection::vec((any::<bool>(), 0u64..60, 0u64..12), 0..40)) {
-            let (mut set, mut model) = (BlockSet::default(), BTreeSet::new());
+            let mut set = BlockSet::default();
+            let mut model = BTreeSet::new();
             for (inserts, start, count) in steps {
                 let blocks = BlockRange::between(start, start + count);
                 let known = model.range(start..start + count).count() as u64;

@@ -206,7 +206,8 @@ impl Geometry {
     /// The blocks of `count` regions starting at region `first`, clipped to the end of the volume or store.
     #[must_use]
     pub(crate) fn blocks_of_regions(&self, first: u64, count: u64) -> BlockRange {
-        let (start, per) = (first * self.blocks_per_region(), self.blocks_per_region());
+        let start = first * self.blocks_per_region();
+        let per = self.blocks_per_region();
         let end = start + count * per;
         let limit = if end <= STORE_START { self.blocks() } else { self.end() };
         BlockRange::between(start, end.min(limit).max(start))
@@ -328,7 +329,8 @@ mod tests {
         /// Checks `overlaps` and `contains` against the sets of blocks in the ranges.
         #[test]
         fn ranges_overlap_if_they_share_a_block(a in (0u64..20, 1u64..8), b in (0u64..20, 1u64..8), at in 0u64..30) {
-            let (a, b) = (BlockRange::between(a.0, a.0 + a.1), BlockRange::between(b.0, b.0 + b.1));
+            let a = BlockRange::between(a.0, a.0 + a.1);
+            let b = BlockRange::between(b.0, b.0 + b.1);
             let blocks = |range: &BlockRange| range.iter().map(|b| b.0).collect::<BTreeSet<_>>();
             prop_assert_eq!(a.overlaps(&b), !blocks(&a).is_disjoint(&blocks(&b)));
             prop_assert_eq!(a.contains(BlockIndex(at)), blocks(&a).contains(&at));

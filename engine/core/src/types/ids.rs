@@ -225,7 +225,8 @@ mod tests {
 
         #[test]
         fn a_slot_set_is_a_set(slots in prop::collection::vec(0u8..8, 0..12)) {
-            let (mut set, mut model) = (SlotSet::default(), BTreeSet::new());
+            let mut set = SlotSet::default();
+            let mut model = BTreeSet::new();
             for slot in slots {
                 set.insert(ReplicaSlot(slot));
                 model.insert(ReplicaSlot(slot));

@@ -59,7 +59,8 @@ pub(super) fn decode_runs(kind: RunsKind, body: &[u8]) -> Result<Vec<Run>, WireE
     let mut from = 0u64;
     for item in items {
         let mut cursor = Cursor::new(FrameKind::Runs.name(), item);
-        let (start, count) = (cursor.u64()?, cursor.u64()?);
+        let start = cursor.u64()?;
+        let count = cursor.u64()?;
         let wrong = |field, value| WireError::Field { kind: FrameKind::Runs, field, value };
         if start < from {
             return Err(wrong("start of a run that is not after the one before it", start));

@@ -120,8 +120,15 @@ pub fn decode_header(bytes: &[u8; FRAME_HEADER_LEN]) -> Result<FrameHeader, Wire
         return Err(WireError::Magic { what: "a frame", found: u64::from(u32::from_le_bytes(magic)) });
     }
     let [kind, flags, missing, selector] = c.array::<4>()?;
-    let (reign, id, start, count, index) = (c.u64()?, c.u64()?, c.u64()?, c.u64()?, c.u64()?);
-    let (items, body_len, body_check, carried) = (c.u32()?, c.u32()?, c.u32()?, c.u32()?);
+    let reign = c.u64()?;
+    let id = c.u64()?;
+    let start = c.u64()?;
+    let count = c.u64()?;
+    let index = c.u64()?;
+    let items = c.u32()?;
+    let body_len = c.u32()?;
+    let body_check = c.u32()?;
+    let carried = c.u32()?;
     let computed = crc32fast::hash(&bytes[..HEADER_CRC_AT]);
     if carried != computed {
         return Err(WireError::Checksum { what: "frame header", carried, computed });
@@ -374,7 +381,9 @@ impl FrameHeader {
     }
 
     fn bulk_message(self, payload: Payload) -> Result<PeerMsg, WireError> {
-        let (reign, id, blocks) = (Reign(self.reign), self.id, self.blocks());
+        let reign = Reign(self.reign);
+        let id = self.id;
+        let blocks = self.blocks();
         match self.kind {
             FrameKind::Write => Ok(PeerMsg::Write {
                 reign,
@@ -396,7 +405,9 @@ impl FrameHeader {
 
     /// Builds the message for a frame without block content.
     fn inline_message(self, body: &[u8]) -> Result<PeerMsg, WireError> {
-        let (reign, id, blocks) = (Reign(self.reign), self.id, self.blocks());
+        let reign = Reign(self.reign);
+        let id = self.id;
+        let blocks = self.blocks();
         Ok(match self.kind {
             FrameKind::Config => PeerMsg::Config(Box::new(decode_config(body)?)),
             FrameKind::Takeover => PeerMsg::Takeover { reign },

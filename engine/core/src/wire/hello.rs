@@ -237,9 +237,11 @@ impl HelloReply {
     pub fn decode(bytes: &[u8; HELLO_REPLY_LEN]) -> Result<Self, WireError> {
         const WHAT: &str = "the answer to a hello";
         let mut c = opened(WHAT, bytes, REPLY_MAGIC)?;
-        let (code, version) = (c.u16()?, c.u16()?);
+        let code = c.u16()?;
+        let version = c.u16()?;
         let versions = version_range(WHAT, c.u16()?, c.u16()?)?;
-        let (node, incarnation) = (NodeId(c.u64()?), c.incarnation()?);
+        let node = NodeId(c.u64()?);
+        let incarnation = c.incarnation()?;
         let reason_len = usize::from(c.u16()?);
         c.array::<6>()?;
         if reason_len > HELLO_REASON_MAX {
@@ -397,7 +399,8 @@ mod tests {
     fn reserved_bytes_are_ignored_and_an_empty_version_range_is_refused() {
         let hello = Hello::new(&local(1), NodeId(2));
         let mut bytes = hello.encode();
-        (bytes[12], bytes[90]) = (1, 1);
+        bytes[12] = 1;
+        bytes[90] = 1;
         let resealed: [u8; HELLO_LEN] = seal(&bytes[..HELLO_LEN - 4]);
         assert_eq!(Hello::decode(&resealed).unwrap(), hello);
         for versions in [VersionRange { min: 0, max: 4 }, VersionRange { min: 3, max: 2 }] {

@@ -457,7 +457,8 @@ proptest! {
         a in (1u16..40, 0u16..20), b in (1u16..40, 0u16..20),
     ) {
         let range = |(min, more): (u16, u16)| VersionRange { min, max: min + more };
-        let (a, b) = (range(a), range(b));
+        let a = range(a);
+        let b = range(b);
         let holds = |r: VersionRange, v: u16| r.min <= v && v <= r.max;
         let expected = (1..=60).rev().find(|v| holds(a, *v) && holds(b, *v));
         prop_assert_eq!(negotiate(a, b), expected);
@@ -470,7 +471,8 @@ proptest! {
         code in 0u16..12, reason in ".{0,200}", at in any::<prop::sample::Index>(),
     ) {
         let versions = VersionRange { min: versions.0, max: versions.0 + versions.1 };
-        let (cluster, volume) = (ClusterId(ids.0), VolumeId(ids.1));
+        let cluster = ClusterId(ids.0);
+        let volume = VolumeId(ids.1);
         let local = LocalEnd { versions, cluster, volume, node: NodeId(ids.2), incarnation: run };
         let hello = Hello::new(&local, NodeId(ids.3));
         let mut bytes = hello.encode();

@@ -189,7 +189,8 @@ proptest! {
             ends.push(stream.len());
         }
         stream.truncate(cut.index(stream.len() + 1));
-        let (mut at, mut read) = (0, Vec::new());
+        let mut at = 0;
+        let mut read = Vec::new();
         while let Some((message, used)) = decode_slice(&stream[at..], BUF).unwrap() {
             at += used;
             read.push(message);
@@ -205,7 +206,8 @@ proptest! {
         a in ((1u16..4, 0u16..3), 0u128..2, 0u128..2, 1u64..4), b in ((1u16..4, 0u16..3), 0u128..2, 0u128..2, 1u64..4),
         to in 1u64..4,
     ) {
-        let (caller, called) = (end(a.0, a.1, a.2, a.3), end(b.0, b.1, b.2, b.3));
+        let caller = end(a.0, a.1, a.2, a.3);
+        let called = end(b.0, b.1, b.2, b.3);
         let hello = Hello::new(&caller, NodeId(to));
         let seen = Hello::decode(&hello.encode()).unwrap();
         let reply = HelloReply::decode(&seen.answer(&called).encode()).unwrap();

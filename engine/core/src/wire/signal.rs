@@ -76,8 +76,11 @@ impl Signal {
         if found != SIGNAL_MAGIC {
             return Err(WireError::Magic { what: WHAT, found: u32::from_le_bytes(found).into() });
         }
-        let (kind, first, second) = (c.u64()?, c.u64()?, c.u64()?);
-        let (carried, computed) = (c.u32()?, crc32fast::hash(&bytes[..CRC_AT]));
+        let kind = c.u64()?;
+        let first = c.u64()?;
+        let second = c.u64()?;
+        let carried = c.u32()?;
+        let computed = crc32fast::hash(&bytes[..CRC_AT]);
         if carried != computed {
             return Err(WireError::Checksum { what: WHAT, carried, computed });
         }

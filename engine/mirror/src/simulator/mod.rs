@@ -48,7 +48,8 @@ fn number(variable: &str) -> u64 {
 
 #[test]
 fn seeds_are_clean() {
-    let (first, mut seen) = (number("BLKREPL_SEED"), BTreeMap::new());
+    let first = number("BLKREPL_SEED");
+    let mut seen = BTreeMap::new();
     for seed in first..first + SEEDS * number("BLKREPL_ROUNDS") {
         let world = run::run(seed);
         if let Some(violation) = world.violation {

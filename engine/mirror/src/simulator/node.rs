@@ -177,7 +177,8 @@ impl Site for Node {
     }
 
     async fn points(&self) -> Result<Points> {
-        let (known, mut all) = (self.applied.get(), Vec::new());
+        let known = self.applied.get();
+        let mut all = Vec::new();
         let is_standby = self.record().is_ok_and(|record| record.role.is_standby());
         for volume in 0..self.count() {
             let listed = self.on(volume, |volume| {
@@ -200,7 +201,8 @@ impl Site for Node {
 
     async fn cut(&self, Cut { id, keeps, .. }: Cut) -> Result<()> {
         self.call(|world| {
-            let (failing, count) = (world.failing, self.count());
+            let failing = world.failing;
+            let count = self.count();
             let made = if world.chance(failing) { world.below(count) } else { count };
             let cluster = &mut world.sites[self.site];
             if cluster.of(&self.volumes).all(|volume| volume.find(id).is_some()) {
@@ -255,8 +257,8 @@ impl Site for Node {
     }
 
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
-        let (blocks, mut set) =
-            (self.on(volume, |volume| volume.changes(since, until)).await?, ChangeSet::default());
+        let blocks = self.on(volume, |volume| volume.changes(since, until)).await?;
+        let mut set = ChangeSet::default();
         blocks.into_iter().for_each(|block| set.insert(Run { start: block as u64, count: 1 }));
         Ok(set)
     }

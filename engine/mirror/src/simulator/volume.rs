@@ -91,7 +91,8 @@ impl Volume {
     pub(super) fn delete(&mut self, id: PointId, keep_bookmark: bool) {
         let Some(at) = self.points.iter().position(|point| point.id == id) else { return };
         if keep_bookmark {
-            (self.points[at].content, self.points[at].transient) = (None, None);
+            self.points[at].content = None;
+            self.points[at].transient = None;
         } else {
             let gone = self.points.remove(at).changed;
             self.points.get_mut(at).map_or(&mut self.changed, |next| &mut next.changed).extend(gone);
@@ -119,13 +120,15 @@ impl Volume {
 
     pub(super) fn drop_transient(&mut self) {
         for point in self.points.iter_mut().filter(|point| point.transient.is_some()) {
-            (point.content, point.transient) = (None, None);
+            point.content = None;
+            point.transient = None;
         }
     }
 
     /// A new primary, which has applied so much of the log.
     pub(super) fn fail_over(&mut self, applied: usize) {
-        (self.reign, self.applied) = (self.reign + 1, applied);
+        self.reign = self.reign + 1;
+        self.applied = applied;
         self.marked.clear();
         self.drop_transient();
     }

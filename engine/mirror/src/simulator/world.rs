@@ -117,7 +117,10 @@ impl Cluster {
 impl World {
     pub(super) fn new(rng: Xoshiro256PlusPlus, sites: [Cluster; 2]) -> Self {
         let (cuts, pasts, handed, violation, trace, coverage) = Default::default();
-        let (now, failing, is_forced, has_common) = (1_000_000, 0, false, false);
+        let now = 1_000_000;
+        let failing = 0;
+        let is_forced = false;
+        let has_common = false;
         Self {
             rng,
             now,
@@ -206,10 +209,12 @@ impl World {
     }
 
     fn check_change(&mut self, site: usize, before: &Mirror, change: &Change) {
-        let (own, is_damaged) = (self.sites[site].content(), self.sites[site].is_damaged);
+        let own = self.sites[site].content();
+        let is_damaged = self.sites[site].is_damaged;
         match change {
             Change::Promote if before.role != Role::Promoting => {
-                (self.is_forced, self.handed) = (true, None);
+                self.is_forced = true;
+                self.handed = None;
                 self.cover("forced promotion");
                 if !before.roster.next.is_empty() {
                     self.cover("promotion during a change");
@@ -243,8 +248,10 @@ impl World {
     fn check_step(&mut self, site: usize, before: &Mirror, step: &Step) {
         match step {
             Step::Arrive { recovery, common, .. } => {
-                let ((own, _), (far, time)) = (&self.cuts[&recovery.point], &self.cuts[&common.far]);
-                let (is_equal, is_as_young) = (own == far, recovery.time <= *time);
+                let (own, _) = &self.cuts[&recovery.point];
+                let (far, time) = &self.cuts[&common.far];
+                let is_equal = own == far;
+                let is_as_young = recovery.time <= *time;
                 self.require(is_equal, "the recovery point is a state that the source never had");
                 self.require(is_as_young, "the recovery point is older than it says");
                 self.require(

@@ -80,8 +80,10 @@ fn leader_with(handshake_ms: u64) -> (RaftClient, Arc<Link>) {
         store: state.nodes[&NodeId(id)].store,
         incarnation: member(id, 1).incarnation,
     };
-    let (me, follower) = (sender(1), sender(2));
-    let (handshake_ms, dialled) = (handshake_ms.into(), 0.into());
+    let me = sender(1);
+    let follower = sender(2);
+    let handshake_ms = handshake_ms.into();
+    let dialled = 0.into();
     let link = Arc::new(Link { follower, handshake_ms, dialled, heard: Arc::default() });
     let peers = Peers::new(Arc::clone(&link) as _, me, BTreeMap::new(), watch::channel(Arc::new(state)).1);
     (peers.voter(2, &RaftNode { store: follower.store, addr: "follower:1".into() }), link)
@@ -116,7 +118,8 @@ async fn a_machine_that_is_off_ties_up_few_connections_and_is_found_soon_when_it
 
 #[tokio::test(start_paused = true)]
 async fn no_connection_to_a_removed_node_stays_open() {
-    let ((leader, _), (near, mut far)) = (leader_with(1), tokio::io::duplex(1));
+    let (leader, _) = leader_with(1);
+    let (near, mut far) = tokio::io::duplex(1);
     lock(&leader.peers.inner.targets).entry(REMOVED).or_default().idle.push(Box::new(near));
     beat(&leader, 1).await;
     assert!(tokio::io::AsyncWriteExt::write_all(&mut far, &[0]).await.is_err());

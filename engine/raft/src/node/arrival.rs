@@ -115,7 +115,8 @@ impl Inner {
         let counts =
             |node: &NodeId| *node != self.me && !state.only_votes(*node) && !state.only_votes(self.me);
         let ask = |node| {
-            let (peers, question) = (self.peers.clone(), VoteRequest::new(Vote::default(), None));
+            let peers = self.peers.clone();
+            let question = VoteRequest::new(Vote::default(), None);
             spawn(async move { peers.call(node, RequestBody::Vote(question), LOG_TIMEOUT).await })
         };
         let asked: Vec<_> = state.nodes.keys().copied().filter(counts).map(ask).collect();
@@ -173,7 +174,8 @@ mod tests {
     #[test]
     fn r30_only_a_run_on_the_same_running_machine_and_address_ends_a_lease_at_once() {
         let state = Cluster::pair().state;
-        let (known, incarnation) = (&state.nodes[&NodeId(1)], member(1, 2).incarnation);
+        let known = &state.nodes[&NodeId(1)];
+        let incarnation = member(1, 2).incarnation;
         let waits = |os_boot, control: &str| {
             let mut addrs = known.addrs.clone();
             addrs.control = control.into();

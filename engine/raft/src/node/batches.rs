@@ -65,7 +65,8 @@ impl Inner {
     }
 
     async fn forward_all(&self, commands: Vec<Command>) -> Vec<Attempt> {
-        let (count, leader) = (commands.len(), *self.leader.borrow());
+        let count = commands.len();
+        let leader = *self.leader.borrow();
         let Some(leader) = leader.filter(|leader| *leader != self.me) else {
             return vec![ReplyBody::NotLeader(None).into(); count];
         };
@@ -83,7 +84,8 @@ impl Inner {
         }
         let mut replies = Vec::new();
         for command in commands {
-            let (this, (done, reply)) = (Arc::clone(self), oneshot::channel());
+            let this = Arc::clone(self);
+            let (done, reply) = oneshot::channel();
             // The caller may have gone.
             self.spawn(async move { drop(done.send(this.submit_here(command).await)) });
             replies.push(reply);

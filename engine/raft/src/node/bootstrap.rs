@@ -139,7 +139,8 @@ impl Inner {
     /// As leader of a cluster whose state is still empty, writes the first command, `InitCluster`. Any leader may do
     /// so, because the command follows from the membership, the config and the adopted cluster id.
     pub(super) async fn found_state(&self) {
-        let (state, me) = (self.current(), self.peers.me());
+        let state = self.current();
+        let me = self.peers.me();
         let (None, Some(cluster)) = (state.cluster, me.cluster) else { return };
         let stored = Arc::clone(&self.raft.metrics().borrow().membership_config);
         let nodes = stored.nodes().filter_map(|(id, node)| {

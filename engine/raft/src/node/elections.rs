@@ -208,7 +208,8 @@ impl Inner {
     /// Answers a candidate's vote request.
     pub(super) async fn vote(&self, request: VoteRequest<u64>) -> ReplyBody {
         let _asking = self.signs.asking();
-        let (vote, last_log_id) = (request.vote, self.credited_entry(request.last_log_id).await);
+        let vote = request.vote;
+        let last_log_id = self.credited_entry(request.last_log_id).await;
         let follows = self.leader.borrow().is_some_and(|leader| leader != self.me);
         let is_loyal = follows && self.signs.last().is_of_leader_within(stands_by(&self.options));
         // openraft refuses a candidate without a log, and tells it of a higher vote or a longer log as usual.
@@ -262,7 +263,8 @@ mod tests {
     /// Waits until `silence_max` after the last sign of life. Returns whether no newer sign came, and how long the wait
     /// took.
     fn wait(signs: &Arc<Signs>, silence_max: Duration) -> impl Future<Output = (bool, Duration)> + use<> {
-        let (signs, start) = (Arc::clone(signs), Instant::now());
+        let signs = Arc::clone(signs);
+        let start = Instant::now();
         let task = spawn(async move {
             let sign = signs.last();
             let silent = signs.silence(sign, sign.at + silence_max, HEARTBEAT, || false).await;

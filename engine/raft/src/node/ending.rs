@@ -61,7 +61,8 @@ impl Control {
     /// registered, or there is no other node.
     #[must_use]
     pub fn end_notice(&self) -> Option<EndNotice> {
-        let (inner, state) = (self.inner(), self.inner().current());
+        let inner = self.inner();
+        let state = self.inner().current();
 
         let receiver = |known: &NodeRecord| {
             let mut addrs = inner.peers.addrs(known.id);

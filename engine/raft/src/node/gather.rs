@@ -59,7 +59,8 @@ impl<T: Send + 'static, R: Send + 'static> Gatherer<T, R> {
             loop {
                 let first = if left.is_some() { left.take() } else { queue.recv().await };
                 let Some(first) = first else { return };
-                let (mut size, mut wishes) = (first.size, vec![first]);
+                let mut size = first.size;
+                let mut wishes = vec![first];
                 while let Ok(next) = queue.try_recv() {
                     size = size.saturating_add(next.size);
                     if size > ROUND_BYTES_MAX {
@@ -73,7 +74,8 @@ impl<T: Send + 'static, R: Send + 'static> Gatherer<T, R> {
                 if items.is_empty() {
                     continue;
                 }
-                let (results, (running, ended)) = (round(Arc::clone(&this), items), oneshot::channel::<()>());
+                let results = round(Arc::clone(&this), items);
+                let (running, ended) = oneshot::channel::<()>();
                 this.spawn(async move {
                     for (answer, result) in answers.into_iter().zip(results.await) {
                         // The caller may have given up.

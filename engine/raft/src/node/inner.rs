@@ -114,7 +114,8 @@ pub(super) fn stands_by(o: &ControlOptions) -> Duration {
 fn raft_config(o: &ControlOptions) -> Result<Config, ControlError> {
     let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     let heartbeat = ms(o.heartbeat).max(1);
-    let (shortest, longest) = (ms(o.election.0), ms(o.election.1));
+    let shortest = ms(o.election.0);
+    let longest = ms(o.election.1);
     let max = ms(stands_by(o));
     let min = shortest.saturating_sub(max).max(heartbeat + 1);
     if min >= max || shortest > longest || o.renew.is_zero() {
@@ -150,7 +151,8 @@ impl Inner {
         env: Arc<dyn Environment>,
     ) -> Result<Arc<Self>, ControlError> {
         let config = raft_config(&options)?;
-        let (me, incarnation) = (options.me, opened.incarnation);
+        let me = options.me;
+        let incarnation = opened.incarnation;
         let sender = Sender { cluster: opened.cluster, node: me, store: opened.identity.store, incarnation };
         let (store, closed) = StoreHandle::start(env.as_ref(), opened.db)
             .map_err(ControlError::io("cannot start the thread of the cluster state"))?;
@@ -506,7 +508,8 @@ mod tests {
             assert!(why.contains(expected), "{why:?} does not say {expected:?}");
         }
         let mut slow = options();
-        (slow.heartbeat, slow.election) = (ms(1000), (ms(5000), ms(9000)));
+        slow.heartbeat = ms(1000);
+        slow.election = (ms(5000), ms(9000));
         check_options(&slow).unwrap();
     }
 }

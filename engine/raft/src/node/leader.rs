@@ -205,7 +205,8 @@ impl Inner {
         let (answers, mut heard) = mpsc::unbounded_channel();
         for id in membership.voter_ids().filter(|id| *id != self.me.0) {
             let Some(node) = membership.get_node(&id) else { continue };
-            let (voter, answers) = (self.peers.voter(id, node), answers.clone());
+            let voter = self.peers.voter(id, node);
+            let answers = answers.clone();
             // Each call runs to its end in a task of its own, because a cancelled call would lose its connection.
             self.spawn(async move {
                 if voter.follows(vote, limit).await {
@@ -250,7 +251,8 @@ impl Inner {
                 Some(false) => {}
             }
         }
-        let (LeaderState { table, placer, .. }, now) = (&mut *lead, self.env.now());
+        let LeaderState { table, placer, .. } = &mut *lead;
+        let now = self.env.now();
         match placer
             .grant(&state, member.node, now, || table.grant(&state, leadership, read, member, nonce, now))
         {
@@ -335,7 +337,8 @@ impl Inner {
     pub(super) fn hold_node(&self, node: NodeId) -> Option<(Leadership, ExclusionGuard)> {
         let inner = self.this.upgrade()?;
         let mut lead = lock(&self.lead);
-        let (state, leadership) = (self.current(), lead.table.leadership()?);
+        let state = self.current();
+        let leadership = lead.table.leadership()?;
         if state.services.runs_on(node).next().is_some() {
             return None;
         }
@@ -357,7 +360,8 @@ impl Inner {
         loop {
             {
                 let lead = lock(&self.lead);
-                let (state, now) = (self.current(), self.env.now());
+                let state = self.current();
+                let now = self.env.now();
                 if lead.table.leadership() != Some(leadership) {
                     return Err(ReplyBody::NotLeader(None));
                 }
@@ -534,7 +538,8 @@ impl Inner {
         let mut out = Vec::new();
         let mut guard = lock(&self.lead);
         let lead = &mut *guard;
-        let (state, now) = (self.current(), self.env.now());
+        let state = self.current();
+        let now = self.env.now();
         let Some(leadership) = lead.table.leadership() else { return out };
         lead.table.lift_void(&state);
         // Without a quorum no lease is granted, so every node looks dead. Do not log advice to force a promotion in

@@ -291,7 +291,8 @@ impl Control {
     /// in contact with.
     #[must_use]
     pub fn refused(&self) -> BTreeMap<NodeId, String> {
-        let (inner, state) = (self.inner(), self.inner().current());
+        let inner = self.inner();
+        let state = self.inner().current();
         let refusal =
             |node: &NodeId| inner.peers.speaks(*node)?.refusal(&state.node_label(*node), state.level);
         state.nodes.keys().filter_map(|node| Some((*node, refusal(node)?))).collect()

@@ -107,7 +107,8 @@ impl HeardReports {
         Renewal { member, nonce, volumes }: Renewal,
         changes: Option<Changes>,
     ) -> Option<bool> {
-        let (node, is_whole) = (member.node, changes.is_none());
+        let node = member.node;
+        let is_whole = changes.is_none();
         if is_whole {
             self.heard
                 .insert(node, Heard { member, nonce, all: BTreeMap::new(), volumes: state.volumes.clone() });
@@ -122,7 +123,8 @@ impl HeardReports {
             touched.extend(gone.into_iter().filter(|id| heard.all.remove(id).is_some()));
             touched.extend(state.volumes.differences(&heard.volumes).map(|(id, ..)| *id));
         }
-        (heard.nonce, heard.volumes) = (nonce, state.volumes.clone());
+        heard.nonce = nonce;
+        heard.volumes = state.volumes.clone();
         for (volume, mut health, report) in volumes {
             if let Health::Unhealthy(why) = &mut health
                 && why.len() > HEALTH_TEXT_MAX
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_renewal_carries_no_report_that_the_leader_has() {
-        let (c, mut own) = (Cluster::pair(), OwnReports::default());
+        let c = Cluster::pair();
+        let mut own = OwnReports::default();
         assert!((0..1000).all(|id| own.set(VolumeId(id), said(&c, true))));
         assert_eq!(own.renewal(LEADER, member(1, 1), 1).0.volumes.len(), 1000);
         own.on_grant(LEADER, 1);
@@ -176,7 +179,9 @@ mod tests {
 
     #[test]
     fn r1_no_lease_rests_on_changes_to_reports_that_the_leader_lacks() {
-        let (c, mut own, mut heard) = (Cluster::pair(), OwnReports::default(), HeardReports::default());
+        let c = Cluster::pair();
+        let mut own = OwnReports::default();
+        let mut heard = HeardReports::default();
         let mut take =
             |(renewal, changes)| heard.take(&c.state, &mut LeaseTable::default(), renewal, changes);
         own.set(VOL, said(&c, true));
@@ -199,9 +204,13 @@ mod tests {
         fn r1_changes_give_the_leader_what_all_reports_would(
             steps in proptest::collection::vec((0..10u8, 0..4u128, any::<bool>()), 0..80),
         ) {
-            let (c, me) = (Cluster::pair(), member(1, 1));
-            let (mut state, mut own, mut heard) = (c.state.clone(), OwnReports::default(), HeardReports::default());
-            let (mut table, mut late) = (LeaseTable::default(), Vec::new());
+            let c = Cluster::pair();
+            let me = member(1, 1);
+            let mut state = c.state.clone();
+            let mut own = OwnReports::default();
+            let mut heard = HeardReports::default();
+            let mut table = LeaseTable::default();
+            let mut late = Vec::new();
             for (nonce, (what, id, flag)) in (1..).zip(steps) {
                 let id = VolumeId(id);
                 match what {

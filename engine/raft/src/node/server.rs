@@ -291,7 +291,8 @@ async fn disproves(inner: &Inner, request: &RpcRequest) -> Option<Incarnation> {
 /// Handles the leader's entries, or the probe by which the leader checks that this node still follows it.
 async fn append(inner: &Inner, rpc: AppendEntriesRequest<TypeConfig>) -> ReplyBody {
     inner.hear(&rpc.vote);
-    let (vote, asks) = (rpc.vote, rpc.entries.is_empty() && rpc.prev_log_id.is_none());
+    let vote = rpc.vote;
+    let asks = rpc.entries.is_empty() && rpc.prev_log_id.is_none();
     let raft = inner.raft.append_entries(rpc);
     let answer = if asks {
         // Raft may be waiting for its disk. The probe can be answered without Raft: it only asks whether this node has

@@ -394,7 +394,9 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     let old = g.leader();
     let asked = if old == 1 { 2 } else { 1 };
     g.wait(asked, "the feature level", |s| s.level == Level::NEWEST).await;
-    let (name, kind, key) = ("n4".to_owned(), NodeKind::Data, 5);
+    let name = "n4".to_owned();
+    let kind = NodeKind::Data;
+    let key = 5;
     g.node(asked)
         .submit(ClusterOp::Invite { name, kind, key, now: 0, expires: 1, vote_only: false })
         .await
@@ -416,7 +418,8 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     g.wait(asked, "node 4", |s| s.newest(NodeId(4)) == Some(run)).await;
     assert_eq!(g.node(asked).voters().len(), 3, "an odd number votes");
 
-    let (node, duty) = (NodeId(old), Some(Duty::Leaving));
+    let node = NodeId(old);
+    let duty = Some(Duty::Leaving);
     g.node(asked).submit(ClusterOp::SetDuty { node, duty }).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     while g.node(asked).voters().contains(&node) {
@@ -663,7 +666,8 @@ async fn r13_a_cluster_is_founded_by_the_nodes_of_the_config_only() {
     let dir = tempfile::tempdir().unwrap();
     init(dir.path(), NodeId(1)).unwrap();
     let mut options = group.options(1);
-    (options.dir, options.listen) = (dir.path().to_path_buf(), group.addrs[3]);
+    options.dir = dir.path().to_path_buf();
+    options.listen = group.addrs[3];
     options.founders[0].addrs.control = group.addrs[3].to_string();
     for swapped in [false, true] {
         if swapped {

@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn new_voters_count_only_when_the_old_ones_are_no_longer_needed() {
-        let (one, three) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3]));
+        let one = BTreeSet::from([1]);
+        let three = BTreeSet::from([1, 2, 3]);
         assert_eq!(settled(&Membership::new(vec![one, three.clone()], ())), [NodeId(1)].into());
         assert_eq!(settled(&Membership::new(vec![three], ())).len(), 3);
     }

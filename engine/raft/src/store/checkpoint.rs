@@ -116,7 +116,8 @@ mod tests {
 
         /// Appends a rename to the log.
         fn append(&self, db: &Db) -> Entry {
-            let (number, by) = (self.machine.index() + 1, member(1, 1));
+            let number = self.machine.index() + 1;
+            let by = member(1, 1);
             let from = self.machine.state.volumes[&VOL].name.clone();
             let op = ClusterOp::RenameVolume { volume: VOL, from, to: format!("v{number}") };
             let request = RequestId { node: by.node, incarnation: by.incarnation, volume: None, number };

@@ -165,7 +165,8 @@ impl Db {
 
     pub(crate) fn create_on(backend: impl StorageBackend, identity: StoreIdentity) -> Result<Self, DbError> {
         let this = Self::on(backend)?;
-        let (identity, boot) = (codec::encode(&identity)?, codec::encode(&0u64)?);
+        let identity = codec::encode(&identity)?;
+        let boot = codec::encode(&0u64)?;
         this.write(WriteDurability::Twice, |txn| {
             txn.open_table(LOG)?;
             let mut meta = txn.open_table(META)?;

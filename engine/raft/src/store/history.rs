@@ -49,13 +49,15 @@ mod tests {
 
     #[test]
     fn the_entries_come_back_and_the_state_is_written_without_them() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), System::new(crate::boot_time));
+        let dir = tempfile::tempdir().unwrap();
+        let env = System::new(crate::boot_time);
         create(&env, dir.path(), NodeId(1), None).unwrap();
         let mut machine = AppliedState::default();
         // The last step leaves nothing of what is stored, as a snapshot may.
         for more in [0, 1, 0, ENTRIES_MAX - 1, 3, ENTRIES_MAX + 7] {
             for time_ms in 0..more as u64 {
-                let (node, text) = ("n1".into(), format!("{more}"));
+                let node = "n1".into();
+                let text = format!("{more}");
                 machine.state.history.push(Entry {
                     time_ms,
                     kind: EntryKind::Started,

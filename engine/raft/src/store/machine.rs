@@ -49,7 +49,8 @@ impl StateMachine {
 
 /// Applies an entry, and counts its failovers in `failovers`.
 fn apply_entry(machine: &mut AppliedState, entry: Entry, failovers: &mut Failovers) -> Response {
-    let (index, leadership) = (LogIndex(entry.log_id.index), leadership_of(&entry.log_id));
+    let index = LogIndex(entry.log_id.index);
+    let leadership = leadership_of(&entry.log_id);
     machine.last_applied = Some(entry.log_id);
     machine.state.applied = index;
     let mut has_failovers = false;
@@ -177,7 +178,8 @@ pub(crate) struct SnapshotBuilder {
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        let (meta, machine) = (self.machine.snapshot_meta(), self.machine.clone());
+        let meta = self.machine.snapshot_meta();
+        let machine = self.machine.clone();
         self.store
             .run(move |db| db.keep_snapshot(machine))
             .await

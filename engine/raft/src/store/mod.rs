@@ -129,7 +129,8 @@ pub(super) fn create(
 /// Replaces any store in `dir` by the store in `from`, which has never started. If this is interrupted, `dir` has its
 /// old store or a damaged store, and the call can be repeated.
 pub(super) fn replace_by(dir: &Path, from: &Path) -> Result<(), ControlError> {
-    let (new, path) = (from.join(STORE_FILE), dir.join(STORE_FILE));
+    let new = from.join(STORE_FILE);
+    let path = dir.join(STORE_FILE);
     std::fs::read(from.join(boot::FILE))
         .and_then(|bytes| durable::replace(&dir.join(boot::FILE), &bytes))
         .and_then(|()| durable::rename(&new, &path))

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn one_hiccup_makes_no_slow_disk() {
-        let (ms, start) = (Duration::from_millis, Instant::now());
+        let ms = Duration::from_millis;
+        let start = Instant::now();
         let mut pace = WriteTimes::default();
         let mut write = |taken: Duration, flushes| {
             pace.begin(start);

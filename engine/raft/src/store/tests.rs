@@ -389,7 +389,8 @@ fn damages(image: &[u8]) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn r13_a_store_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledged() {
     let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
-    let (mut refused, mut whole) = (0, 0);
+    let mut refused = 0;
+    let mut whole = 0;
     // The cases differ in the last write (vote, entries or applied state), and in whether the process crashed or
     // stopped.
     for (steps, clean) in [(21, false), (22, false), (24, false), (22, true)] {
@@ -461,7 +462,8 @@ fn r19_a_recovery_that_dies_before_the_boot_file_is_written_is_whole() {
     let old = create(dir.path(), NodeId(1)).unwrap();
     drop(open(dir.path(), NodeId(1)).unwrap());
     let before = fs::read(boot_path(dir.path())).unwrap();
-    let (new, cluster) = (StoreId(old.0 ^ 1), ClusterId(9));
+    let new = StoreId(old.0 ^ 1);
+    let cluster = ClusterId(9);
     let (db, _, boot) = open_uncounted(&system(), dir.path(), NodeId(1)).unwrap();
     let files = system().store_dir(dir.path());
     restart_as(files.as_ref(), &db, boot, new, &AppliedState::default(), cluster, &Vote::new(3, 1)).unwrap();
@@ -534,7 +536,8 @@ fn r19_recoveries_that_die_before_the_boot_file_is_written_leave_a_store_that_op
         for attempt in 1..=3 {
             let (db, _, boot) = open_uncounted(&system(), dir.path(), NodeId(1)).unwrap();
             let full = Filling { dir: system().store_dir(dir.path()), left: room.into() };
-            let (new, cluster) = (StoreId(old.0 ^ attempt), ClusterId(attempt));
+            let new = StoreId(old.0 ^ attempt);
+            let cluster = ClusterId(attempt);
             let tried =
                 restart_as(&full, &db, boot, new, &AppliedState::default(), cluster, &Vote::new(3, 1));
             assert!(matches!(tried, Err(ControlError::Io { .. })), "{tried:?}");
@@ -667,7 +670,9 @@ proptest! {
         let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
         let backend = FaultBackend::default();
         let mut db = Db::create_on(backend.clone(), identity).unwrap();
-        let (mut model, mut purged, mut next) = (BTreeMap::new(), None, 1);
+        let mut model = BTreeMap::new();
+        let mut purged = None;
+        let mut next = 1;
         for step in steps {
             match step {
                 LogStep::Append(term, count) => {
@@ -698,7 +703,8 @@ proptest! {
                 entries.iter().map(|e| (e.log_id.index, e.log_id.leader_id.term)).collect()
             };
             prop_assert_eq!(found(db.entries(..).unwrap()), model.clone());
-            let (from, to) = (range.0.min(range.1), range.0.max(range.1));
+            let from = range.0.min(range.1);
+            let to = range.0.max(range.1);
             let part: BTreeMap<u64, u64> = model.range(from..to).map(|(i, t)| (*i, *t)).collect();
             prop_assert_eq!(found(db.entries(from..to).unwrap()), part);
             let last = model.last_key_value().map(|(index, term)| log_id(*term, *index));

@@ -13,7 +13,8 @@ use crate::ring::Io;
 impl Clients {
     /// The earliest time at which a connection may have to be closed as unread, stalled or idle.
     pub(crate) fn deadline(&self, io: &Io) -> Option<Nanos> {
-        let (mut unread, mut owing): (Option<Nanos>, Option<Nanos>) = (None, None);
+        let mut unread: Option<Nanos> = None;
+        let mut owing: Option<Nanos> = None;
         for connection in self.connections.values() {
             unread = Nanos::earlier(unread, connection.stale_since());
             owing = Nanos::earlier(owing, connection.owes_since);

@@ -130,7 +130,8 @@ fn a_goodbye_is_followed_by_what_is_in_flight_and_then_the_end() {
 #[test]
 fn bytes_that_are_not_the_protocol_close_the_connection_alone() {
     let rig = Rig::new(1 << 20);
-    let (mut good, mut bad) = (rig.client(), rig.client());
+    let mut good = rig.client();
+    let mut bad = rig.client();
     bad.0.write_all(&[0xFF; TOY_HEADER * 3]).unwrap();
     assert!(bad.is_closed());
     good.write(0, &[1; 10]);
@@ -206,7 +207,8 @@ fn a_connection_of_a_client_session_may_stay_unread() {
     options.unread_max = Duration::from_millis(50);
     let rig = Rig::with(4 << 20, options);
     rig.hold();
-    let (mut with, mut without) = (rig.client_of(1, 1), rig.client());
+    let mut with = rig.client_of(1, 1);
+    let mut without = rig.client();
     for n in 0..u64::from(REQUESTS_MAX) + 1 {
         with.send(FLUSH, n, 0, 0, &[]);
         without.send(FLUSH, n, 0, 0, &[]);

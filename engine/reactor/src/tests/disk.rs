@@ -190,7 +190,8 @@ fn edges_of_partial_writes_are_filled_from_disk() {
                 given[inner.clone()].copy_from_slice(&new[inner.clone()]);
                 let buf = bench.buffer(&given);
                 let blocks = BlockRange::between(6, 6 + count as u64);
-                let (h, t) = (u32::try_from(head).unwrap(), u32::try_from(tail).unwrap());
+                let h = u32::try_from(head).unwrap();
+                let t = u32::try_from(tail).unwrap();
                 let filled = bench.run(DiskOp::FillEdges { buf, blocks, head: h, tail: t }).unwrap();
                 let mut want = old[2 << 12..(2 + count) << 12].to_vec();
                 want[inner.clone()].copy_from_slice(&new[inner]);
@@ -421,7 +422,8 @@ fn completions_carry_the_crcs_of_the_blocks_as_the_disk_has_them() {
     bench.read(1, 3);
     assert_eq!(bench.crcs, crcs[1..]);
     for (count, head, tail) in (1..=3).flat_map(|count| [(count, 9, 0), (count, 0, 9), (count, 9, 9)]) {
-        let (buf, blocks) = (bench.buffer(&vec![7; count * 4096]), BlockRange::between(0, count as u64));
+        let buf = bench.buffer(&vec![7; count * 4096]);
+        let blocks = BlockRange::between(0, count as u64);
         bench.run(DiskOp::FillEdges { buf, blocks, head, tail }).unwrap();
         let edges = [(head > 0).then_some(crcs[0]), (tail > 0).then_some(crcs[count - 1])];
         assert_eq!(bench.crcs, edges.into_iter().flatten().collect::<Vec<_>>(), "{count} {head} {tail}");
@@ -435,7 +437,8 @@ fn a_file_of_sums_is_made_extended_written_read_and_removed() {
     let mut bench = Bench::new(files(&dir, 8 << 20, true));
     let mut run = |op| bench.run(DiskOp::Sums { part: Part::Store, op });
     let before = std::fs::read_dir(dir.path()).unwrap().count();
-    let (fill, start) = (blkrepl_core::meta::SumsFill::new(VolumeId(1), 5, 0), 64 << 10);
+    let fill = blkrepl_core::meta::SumsFill::new(VolumeId(1), 5, 0);
+    let start = 64 << 10;
     assert_eq!(run(SumsOp::Create { len: 1 << 60, head: vec![], fill }), Err(DiskErrorKind::NoSpace));
     run(SumsOp::Create { len: start + 4096, head: vec![1; 4096], fill }).unwrap();
     run(SumsOp::Extend { from: start + 4096, len: start + 12_288, fill }).unwrap();

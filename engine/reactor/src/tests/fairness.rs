@@ -34,7 +34,8 @@ fn a_client_that_queues_thousands_of_requests_does_not_starve_another() {
     let mut good = rig.client();
     let mut greedy = rig.client();
     let stream = greedy.0.try_clone().unwrap();
-    let (stop, stopped) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let stopped = Arc::new(AtomicBool::new(false));
     let asked_to = Arc::clone(&stop);
     let sender = std::thread::spawn(move || {
         let many = many(READ, 4000, 4096);

@@ -149,11 +149,13 @@ fn a_crowd_of_small_answers_takes_the_link_and_anything_else_returns() {
 fn r34_frames_keep_their_order_across_the_link() {
     let mut pair = Pair::new(12);
     let mut link = pair.bound(2);
-    let (session, log) = (&mut pair.sessions[0].stream, &pair.rigs[0].shared);
+    let session = &mut pair.sessions[0].stream;
+    let log = &pair.rigs[0].shared;
     let before = log.count("message");
     let [pong, takeover] =
         [PeerMsg::Pong, PeerMsg::Takeover { reign: Reign(1) }].map(|frame| Peer::frame(&frame, &[]));
-    let (detour, and_return) = (bytes_of(Signal::Detour), [takeover, bytes_of(Signal::Return)].concat());
+    let detour = bytes_of(Signal::Detour);
+    let and_return = [takeover, bytes_of(Signal::Return)].concat();
     let pause = || std::thread::sleep(Duration::from_millis(100));
     session.write_all(&[&detour[..], &pong].concat()).unwrap();
     pause();
@@ -202,7 +204,8 @@ fn a_link_that_ends_or_is_damaged_ends_its_sessions_and_no_other() {
 
 #[test]
 fn a_damaged_or_cut_frame_on_a_link_ends_only_its_session() {
-    let (mut flipped, cut) = (write(1), write(1)[..2000].to_vec());
+    let mut flipped = write(1);
+    let cut = write(1)[..2000].to_vec();
     flipped[3000] ^= 1;
     for (kind, frame) in (17..).zip([flipped, cut]) {
         let mut pair = Pair::new(kind);
@@ -220,7 +223,8 @@ fn a_damaged_or_cut_frame_on_a_link_ends_only_its_session() {
 #[test]
 fn r2_another_incarnation_cannot_use_a_sessions_channel() {
     let mut pair = Pair::new(19);
-    let (mut stranger, channel) = (pair.link(2), pair.channels[0]);
+    let mut stranger = pair.link(2);
+    let channel = pair.channels[0];
     let bytes =
         [bytes_of(Signal::Bind { channel, own: 1 }), carried(channel, &write(1)), vec![7; SIGNAL_LEN]];
     stranger.stream.write_all(&bytes.concat()).unwrap();

@@ -5,13 +5,15 @@ use super::*;
 #[test]
 fn requests_are_counted_with_their_bytes_and_their_disk_operations() {
     let rig = Rig::new(1 << 20);
-    let (mut client, meters) = (rig.client(), rig.volume.meters());
+    let mut client = rig.client();
+    let meters = rig.volume.meters();
     let before = boot_time();
     client.write(0, &[1; 8192]);
     client.write(8192, &[2; 4096]);
     client.read(0, 4096);
     let took = boot_time().since(before);
-    let (writes, disk_writes) = (meters.writes.read(), meters.disk_writes.read());
+    let writes = meters.writes.read();
+    let disk_writes = meters.disk_writes.read();
     assert_eq!([writes.count(), disk_writes.count(), meters.written_bytes.get()], [2, 2, 12288]);
     assert_eq!(
         [meters.reads.read().count(), meters.read_bytes.get(), meters.flushes.read().count()],
@@ -24,7 +26,8 @@ fn requests_are_counted_with_their_bytes_and_their_disk_operations() {
 #[test]
 fn held_requests_show_until_they_are_answered() {
     let rig = Rig::new(1 << 20);
-    let (mut client, meters) = (rig.client(), rig.volume.meters());
+    let mut client = rig.client();
+    let meters = rig.volume.meters();
     rig.hold();
     let before = boot_time();
     (0..3).for_each(|n| client.send(WRITE, n, n * 4096, 4096, &[1; 4096]));

@@ -100,7 +100,8 @@ pub(super) struct TestCore {
 
 impl TestCore {
     pub(super) fn new(geometry: Geometry, shared: Arc<Shared>) -> Self {
-        let (outputs, doing) = (VecDeque::new(), BTreeMap::new());
+        let outputs = VecDeque::new();
+        let doing = BTreeMap::new();
         let serving = false;
         Self { geometry, shared, outputs, doing, held: vec![], next: 0, deadline: None, serving, acked: 0 }
     }
@@ -133,7 +134,8 @@ impl TestCore {
                 self.disk(DiskOp::Zero { blocks, durable }, Doing::Client(request));
             }
             ClientOp::Write(payload) => {
-                let (blocks, buf) = (self.blocks(&request), payload.buf);
+                let blocks = self.blocks(&request);
+                let buf = payload.buf;
                 let bytes = self.geometry.bytes_of(blocks);
                 let head = u32::try_from(request.offset - bytes.offset).unwrap();
                 let tail = u32::try_from(bytes.offset + bytes.len - request.offset - request.len).unwrap();
@@ -154,7 +156,8 @@ impl TestCore {
         let skip = u32::try_from(request.offset % 4096).unwrap();
         match (request.op, result) {
             (ClientOp::Read, Ok(DiskResult::Read { payload, all_zero: zero, .. })) => {
-                let (buf, len) = (payload.buf, u32::try_from(request.len).unwrap());
+                let buf = payload.buf;
+                let len = u32::try_from(request.len).unwrap();
                 self.reply(&request, Ok(ReplyData::Read { buf, skip, len, zero }));
                 self.outputs.push_back(Output::Release(buf));
             }
@@ -420,7 +423,9 @@ impl ClientProtocol for Toy {
             other => return ClientFrame::Violation(format!("operation {other}")),
         };
         let len = u32::from_le_bytes(header[18..22].try_into().unwrap());
-        let (handle, offset, fua) = (number(2), number(10), header[1] == 1);
+        let handle = number(2);
+        let offset = number(10);
+        let fua = header[1] == 1;
         let len = u64::from(len);
         let payload = if op == FrontOp::Write { len } else { 0 };
         ClientFrame::Request(FrontRequest {
@@ -546,7 +551,8 @@ pub(super) struct Rig {
 
 /// The server side of a [`Toy`] connection, ready to be handed to a volume.
 pub(super) fn new_client(socket: OwnedFd, key: u64, guard: ClientGuard) -> NegotiatedClient {
-    let (key, protocol) = (ClientKey(key), Box::new(Toy));
+    let key = ClientKey(key);
+    let protocol = Box::new(Toy);
     NegotiatedClient {
         snapshot: None,
         spares: None,
@@ -574,7 +580,8 @@ impl Rig {
         let dir = tempfile::tempdir().unwrap();
         let mut open = make(&dir, size);
         change(&mut open.files);
-        let (shared, hooks) = (Arc::new(Shared::default()), Hooks::default());
+        let shared = Arc::new(Shared::default());
+        let hooks = Hooks::default();
         let for_core = Arc::clone(&shared);
         let core = move |_now| {
             for_core.thread.set(std::thread::current().id()).unwrap();

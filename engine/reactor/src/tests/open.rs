@@ -21,7 +21,8 @@ fn r7_the_lock_is_held_while_a_request_is_in_the_kernel() {
     let open = || std::fs::OpenOptions::new().read(true).write(true).open(&path).unwrap();
     let try_lock =
         |file: &std::fs::File| rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
-    let (file, second) = (open(), open());
+    let file = open();
+    let second = open();
     try_lock(&file).unwrap();
     let mut io = Io::new(8, 0).unwrap();
     let buf = io.buffers.alloc(4096);
@@ -43,7 +44,8 @@ fn r7_the_lock_is_held_while_a_request_is_in_the_kernel() {
 #[test]
 fn r15_a_replica_that_was_set_back_to_an_earlier_state_is_compared_whole() {
     let dir = made();
-    let (meta, earlier) = (paths(&dir).meta, dir.path().join("earlier"));
+    let meta = paths(&dir).meta;
+    let earlier = dir.path().join("earlier");
     let mut opened = reopen(&dir).unwrap();
     let boot = opened.image.superblock.current.boot;
     let newest = opened.files.writes();

@@ -110,7 +110,8 @@ fn messages_with_and_without_content_go_both_ways() {
     assert_eq!(peer.next().0, PeerMsg::Pong);
     let mut start = 0;
     for (seq, len) in [4096, 65536, 20_480, 32 << 20, 4096, 1 << 20].into_iter().enumerate() {
-        let (content, seq) = (pattern(len, seq as u8), seq as u64 + 1);
+        let content = pattern(len, seq as u8);
+        let seq = seq as u64 + 1;
         let blocks = BlockRange::between(start, start + len as u64 / 4096);
         peer.send(&write_of(start, &content, seq), &content);
         assert_eq!(

@@ -58,7 +58,8 @@ impl ClientProtocol for Asking {
 #[test]
 fn the_first_change_waits_until_it_may_and_what_follows_waits_behind_it() {
     for (op, payload) in [(WRITE, &[1; 4096][..]), (TRIM, &[]), (FILL, &[])] {
-        let (rig, asking) = (Rig::new(1 << 20), Asking::new());
+        let rig = Rig::new(1 << 20);
+        let asking = Asking::new();
         let mut client = asking.client(&rig);
         assert_eq!(client.read(0, 4096), [0; 4096]);
         client.send(FLUSH, 1, 0, 0, &[]);
@@ -90,7 +91,8 @@ fn the_first_change_waits_until_it_may_and_what_follows_waits_behind_it() {
 
 #[test]
 fn a_change_that_is_denied_is_refused_and_the_next_one_asks_again() {
-    let (rig, asking) = (Rig::new(1 << 20), Asking::new());
+    let rig = Rig::new(1 << 20);
+    let asking = Asking::new();
     let mut client = asking.client(&rig);
     asking.answer(&rig, Permission::Denied);
     // The refused write's payload must be discarded. If it were parsed as a header, it would be a disconnect request.
@@ -106,7 +108,8 @@ fn a_change_that_is_denied_is_refused_and_the_next_one_asks_again() {
 /// `end_clients`. If it asked earlier, its write could start before the last write of the client that it replaces.
 #[test]
 fn r24_a_change_that_waits_for_its_permission_hears_of_it_in_its_turn() {
-    let (rig, asking) = (Rig::new(1 << 20), Asking::new());
+    let rig = Rig::new(1 << 20);
+    let asking = Asking::new();
     let mut client = asking.client(&rig);
     rig.hold();
     client.send(READ, 1, 0, 4096, &[]);
@@ -127,7 +130,8 @@ fn r24_a_change_that_waits_for_its_permission_hears_of_it_in_its_turn() {
 #[test]
 fn r24_a_change_that_waits_too_long_for_its_permission_ends_its_connection() {
     let options = ReactorOptions { unread_max: Duration::from_millis(150), ..ReactorOptions::new("test") };
-    let (rig, asking) = (Rig::with(1 << 20, options), Asking::new());
+    let rig = Rig::with(1 << 20, options);
+    let asking = Asking::new();
     let mut client = asking.client(&rig);
     client.send(WRITE, 1, 0, 4096, &[1; 4096]);
     assert!(client.is_closed());

@@ -52,7 +52,8 @@ fn a_volume_on_another_file_system_has_another_reactor() {
 fn an_idle_volume_gets_no_turn_while_its_neighbour_works() {
     let [idle, busy] = [(); 2].map(|()| Rig::with(1 << 20, sharing(1, 3)));
     idle.shared.is_idle.store(true, Ordering::SeqCst);
-    let (mut own, mut other) = (idle.client(), busy.client());
+    let mut own = idle.client();
+    let mut other = busy.client();
     own.read(0, 1);
     let before = idle.shared.turns.load(Ordering::SeqCst);
     for n in 0..200 {
@@ -83,7 +84,8 @@ fn a_volume_that_hangs_or_stops_does_not_hold_up_its_neighbour() {
     let rigs = [Rig::changed(1 << 20, sharing(1, 4), hangs), Rig::with(1 << 20, sharing(1, 4))];
     assert_eq!(threads(&rigs).len(), 1);
     let [hung, sound] = &rigs;
-    let (mut waiting, mut served) = (hung.client(), sound.client());
+    let mut waiting = hung.client();
+    let mut served = sound.client();
     waiting.send(READ, 1, 0, 4096, &[]);
     eventually("the read has begun", || hung.shared.count("request") == 1);
     served.write(0, &pattern(4096, 1));

@@ -38,7 +38,8 @@ fn r27_each_completion_comes_with_a_time_of_its_own() {
     let mut client = rig.client();
     client.send(WRITE, 1, 0, 32 << 20, &pattern(32 << 20, 1));
     assert_eq!(client.reply(), (1, 0));
-    let (request, disk) = (rig.shared.times("request")[0], rig.shared.times("disk")[0]);
+    let request = rig.shared.times("request")[0];
+    let disk = rig.shared.times("disk")[0];
     assert!(disk.since(request) > Duration::from_micros(500), "a write of 32 MiB takes time");
 }
 
@@ -167,7 +168,8 @@ fn a_broken_invariant_stops_this_volume_and_says_so() {
 #[test]
 fn without_registered_buffers_everything_works_as_well() {
     let mut options = ReactorOptions::new("test");
-    (options.registered_bytes, options.ring_entries) = (0, 4);
+    options.registered_bytes = 0;
+    options.ring_entries = 4;
     let rig = Rig::with(4 << 20, options);
     let mut client = rig.client();
     let bytes = pattern(300_001, 4);

@@ -117,7 +117,8 @@ impl Control {
 
     /// Makes a device without a disk, with the given or a free index.
     pub fn add(&mut self, index: Option<u32>, mark: u64) -> io::Result<DeviceInfo> {
-        let (index, queues) = (index.unwrap_or(u32::MAX), 1_u16);
+        let index = index.unwrap_or(u32::MAX);
+        let queues = 1_u16;
         let flags = F_USER_RECOVERY | F_USER_RECOVERY_REISSUE | F_USER_COPY | F_UPDATE_SIZE;
         let info = encode(&[
             (0, &queues.to_ne_bytes()),
@@ -135,7 +136,9 @@ impl Control {
         let when = |holds: bool, value: u32| if holds { value } else { 0 };
         let attributes =
             when(shape.is_read_only, ATTR_READ_ONLY) | when(shape.has_write_cache, ATTR_CACHE_WITH_FUA);
-        let (zeroes_max, trim_granularity, trim_segments) = (ZEROES_LEN_MAX >> SECTOR_SHIFT, 4096_u32, 1_u16);
+        let zeroes_max = ZEROES_LEN_MAX >> SECTOR_SHIFT;
+        let trim_granularity = 4096_u32;
+        let trim_segments = 1_u16;
         let parameters = encode(&[
             (0, &(size_of::<Argument>() as u32).to_ne_bytes()),
             (4, &TYPES_BASIC_AND_DISCARD.to_ne_bytes()),

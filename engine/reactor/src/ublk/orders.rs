@@ -46,7 +46,8 @@ impl Order {
         fds: &[BorrowedFd<'_>],
         timeout: Duration,
     ) -> io::Result<io::Result<()>> {
-        let (mut space, mut answer) = ([MaybeUninit::uninit(); CONTROL_LEN], [0]);
+        let mut space = [MaybeUninit::uninit(); CONTROL_LEN];
+        let mut answer = [0];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(fds));
         net::sendmsg(holder, &[IoSlice::new(&[self as u8])], &mut control, SendFlags::NOSIGNAL)?;
@@ -57,9 +58,11 @@ impl Order {
 
     /// Reads an order from a readable socket. `None` if the keeper has gone, or the order is unknown.
     pub(super) fn take(keeper: &OwnedFd) -> Option<(Self, Vec<OwnedFd>)> {
-        let (mut space, mut byte, mut fds) = ([MaybeUninit::uninit(); CONTROL_LEN], [0], Vec::new());
-        let (mut control, flags) =
-            (RecvAncillaryBuffer::new(&mut space), RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC);
+        let mut space = [MaybeUninit::uninit(); CONTROL_LEN];
+        let mut byte = [0];
+        let mut fds = Vec::new();
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
         net::recvmsg(keeper, &mut [IoSliceMut::new(&mut byte)], &mut control, flags).ok()?;
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(more) = message {
@@ -113,8 +116,8 @@ pub(super) fn is_root(socket: &OwnedFd) -> bool {
 /// The process and the user at the other end of a unix socket. The process is 0 if it is in another PID namespace,
 /// which rustix cannot represent.
 pub fn peer(socket: &impl std::os::fd::AsRawFd) -> Option<(u32, u32)> {
-    let (mut found, mut len) =
-        (libc::ucred { pid: 0, uid: 0, gid: 0 }, size_of::<libc::ucred>() as libc::socklen_t);
+    let mut found = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut len = size_of::<libc::ucred>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes to `found`.
     let result = unsafe {
         libc::getsockopt(

@@ -140,7 +140,8 @@ impl Queues {
     }
 
     pub(super) fn listen_to(&mut self, socket: OwnedFd, index: u32, lane: Weak<Lane>, codec: RelayCodec) {
-        let (socket, serial) = (Rc::new(socket), self.next_serial());
+        let socket = Rc::new(socket);
+        let serial = self.next_serial();
         self.io.watch_input(&socket, RingToken::Queue(QueueEvent::Order(index, serial)));
         self.keepers.insert((index, serial), Keeper { socket, lane, codec });
     }
@@ -167,7 +168,8 @@ impl Queues {
                     && done.result > 0
                     && done.result & i32::from(libc::POLLHUP) == 0 =>
             {
-                let (caller, codec) = (net::accept_with(&*queue.listener, SOCKET_FLAGS), queue.codec);
+                let caller = net::accept_with(&*queue.listener, SOCKET_FLAGS);
+                let codec = queue.codec;
                 self.io.watch_input(&queue.listener, done.token);
                 if let Some(keeper) = caller.ok().filter(is_root) {
                     self.listen_to(keeper, index, Weak::new(), codec);
@@ -225,7 +227,8 @@ impl Queues {
     }
 
     fn obey(&mut self, index: u32, keeper: &Keeper, order: Order, fds: Vec<OwnedFd>) -> Result<(), Errno> {
-        let (mut fds, serial) = (fds.into_iter(), self.next_serial());
+        let mut fds = fds.into_iter();
+        let serial = self.next_serial();
         // The kernel drops the descriptors for which this process has no room.
         let mut fd = || fds.next().ok_or(Errno::MFILE);
         let Some(queue) = self.queues.get_mut(&index) else {
@@ -240,13 +243,14 @@ impl Queues {
             (Order::Listen, _) => {
                 let listener = listen(&mut self.io, fd()?, index, serial)?;
                 shut_down(&queue.listener);
-                (queue.listener, queue.serial) = (listener, serial);
+                queue.listener = listener;
+                queue.serial = serial;
                 return Ok(());
             }
             (Order::Fail, _) => Route::Fail,
             (Order::Serve, _) => {
-                let (socket, lane) =
-                    (fd()?, keeper.lane.upgrade().filter(|lane| !lane.is_used()).ok_or(Errno::NOTCONN)?);
+                let socket = fd()?;
+                let lane = keeper.lane.upgrade().filter(|lane| !lane.is_used()).ok_or(Errno::NOTCONN)?;
                 lane.state.replace(LaneState::Open(Rc::clone(&queue.tags)));
                 Route::Serve(Rc::downgrade(&lane), socket)
             }

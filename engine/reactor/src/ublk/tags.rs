@@ -40,7 +40,8 @@ struct Descriptor {
 
 impl Descriptor {
     fn request(self, tag: u16) -> Option<FrontRequest> {
-        let (offset, len) = (self.start << SECTOR_SHIFT, u64::from(self.sectors) << SECTOR_SHIFT);
+        let offset = self.start << SECTOR_SHIFT;
+        let len = u64::from(self.sectors) << SECTOR_SHIFT;
         let (op, offset, len) = match self.op_flags & 0xff {
             0 | 1 if len == 0 || len > REQUEST_LEN_MAX.into() => return None,
             0 => (FrontOp::Read, offset, len),
@@ -50,8 +51,8 @@ impl Descriptor {
             5 => (FrontOp::WriteZeroes, offset, len),
             _ => return None,
         };
-        let (fua, no_hole) =
-            (self.op_flags & F_FUA != 0, op == FrontOp::WriteZeroes && self.op_flags & F_NOUNMAP != 0);
+        let fua = self.op_flags & F_FUA != 0;
+        let no_hole = op == FrontOp::WriteZeroes && self.op_flags & F_NOUNMAP != 0;
         Some(FrontRequest {
             handle: tag.into(),
             op,
@@ -89,7 +90,8 @@ pub(crate) struct Tags {
 
 impl Tags {
     fn new(io: Io, index: u32, file: OwnedFd) -> Self {
-        let (waiting, taken) = (VecDeque::with_capacity(DEPTH.into()), vec![None; DEPTH.into()]);
+        let waiting = VecDeque::with_capacity(DEPTH.into());
+        let taken = vec![None; DEPTH.into()];
         Self { io, index, file, descriptors: null_mut(), waiting, taken, fetching: 0, turn_len: 0 }
     }
 
@@ -215,7 +217,9 @@ mod tests {
 
     #[test]
     fn a_full_queue_of_large_requests_is_taken_in_turns_that_it_asks_for() {
-        let (read, write, trim) = (0, 1, 3);
+        let read = 0;
+        let write = 1;
+        let trim = 3;
         for (op_flags, sectors, per_turn) in
             [(write, 2048, 1), (read, 512, 4), (write, 8, 128), (trim, 2048, 128)]
         {

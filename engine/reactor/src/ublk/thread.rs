@@ -23,7 +23,8 @@ impl HolderThread {
     /// # Errors
     /// No socket or no thread can be made.
     pub fn start(index: u32, codec: RelayCodec) -> io::Result<(Self, UnixStream)> {
-        let ((orders, keeper), (life, end)) = (UnixStream::pair()?, UnixStream::pair()?);
+        let (orders, keeper) = UnixStream::pair()?;
+        let (life, end) = UnixStream::pair()?;
         let thread = std::thread::Builder::new().name("queue".into()).spawn(move || {
             if let Err(error) = run(index, codec, keeper.into(), end.into()) {
                 tracing::warn!("cannot serve /dev/ublkb{index}: {error}");
@@ -52,7 +53,9 @@ fn run(index: u32, codec: RelayCodec, keeper: OwnedFd, end: OwnedFd) -> io::Resu
     let mut queues = Queues::new(Io::new(RING_ENTRIES, 0).map_err(io::Error::other)?);
     queues.listen_to(keeper, index, Weak::new(), codec);
     queues.io.watch_shutdown(&Rc::new(end), RingToken::Wake);
-    let (memory, mut done, mut trim_at) = (queues.io.memory(), Vec::new(), boot_time());
+    let memory = queues.io.memory();
+    let mut done = Vec::new();
+    let mut trim_at = boot_time();
     while queues.io.in_kernel() > 0 {
         let deadline = memory.borrow().has_spare().then_some(trim_at);
         queues.io.turn_beyond(0, deadline, &mut done)?;

@@ -206,7 +206,8 @@ impl<C: Core> Steps for Volume<C> {
             (volume.io, volume.hooks, volume.shared)
         };
         if io.in_kernel() > 0 {
-            let (volume, operations) = (shared.name(), io.in_kernel());
+            let volume = shared.name();
+            let operations = io.in_kernel();
             tracing::error!(
                 volume,
                 operations,

@@ -24,8 +24,8 @@ fn the_bytes_of_a_store_stay_as_they_are_and_any_flipped_bit_is_noticed() {
     assert_eq!(sums.iter().map(|(block, _)| *block).collect::<Vec<_>>()[..5], [0, 64, 128, 384, 385]);
     assert_eq!(sums.iter().fold(0, |all, (_, sum)| u32::rotate_left(all, 1) ^ sum), 430_340_075);
 
-    let (catalog, page) =
-        (&rig.disk.blocks[&(STORE_OFFSET / BLOCK)][0], &rig.disk.blocks[&table()][0][..512]);
+    let catalog = &rig.disk.blocks[&(STORE_OFFSET / BLOCK)][0];
+    let page = &rig.disk.blocks[&table()][0][..512];
     assert_eq!(Catalog::decode(catalog, 7).unwrap().encode(7), *catalog);
     assert!(
         Catalog::decode(catalog, 8).is_none() && decode_table_page(page.try_into().unwrap(), 1, 7).is_none()
@@ -56,7 +56,8 @@ fn slots_and_table_lie_inside_a_store_of_any_size() {
 fn a_change_set_is_a_set_of_blocks_and_decodes_to_itself() {
     for seed in 0..40 {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let (mut set, mut model) = (ChangeSet::default(), BTreeSet::new());
+        let mut set = ChangeSet::default();
+        let mut model = BTreeSet::new();
         let (runs, longest) = [(6000, 3), (40, 900), (3, 40_000)][seed as usize % 3];
         for at in 0..runs {
             let start = if at == 1 { 0 } else { rng.next_u64() % 100_000 };
@@ -64,11 +65,15 @@ fn a_change_set_is_a_set_of_blocks_and_decodes_to_itself() {
             set.insert(Run { start, count });
             model.extend(start..start + count);
         }
-        let (mut bytes, mut from, mut blocks) = (Vec::new(), 0, 0);
+        let mut bytes = Vec::new();
+        let mut from = 0;
+        let mut blocks = 0;
         while let Some((next, count)) = set.encode_page(from, &mut bytes) {
-            (from, blocks) = (next, blocks + count);
+            from = next;
+            blocks = blocks + count;
         }
-        let (mut read, mut rest) = (ChangeSet::default(), &bytes[..]);
+        let mut read = ChangeSet::default();
+        let mut rest = &bytes[..];
         while !rest.is_empty() {
             rest = read.decode_page(rest, 140_000).unwrap();
         }

@@ -51,12 +51,16 @@ fn check(rig: &mut Rig, seen: &mut BTreeMap<u128, Vec<u8>>) -> usize {
 
 #[test]
 fn snapshots_never_change_and_change_sets_lack_nothing() {
-    let (mut snapshots, mut evictions, mut rollbacks) = (0, 0, 0);
+    let mut snapshots = 0;
+    let mut evictions = 0;
+    let mut rollbacks = 0;
     for seed in 0..90 {
         println!("seed {seed}");
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut below = move |limit: u64| rng.next_u64() % limit;
-        let (mut rig, mut seen, mut ids) = (Rig::new(BLOCKS / CHUNK, 2), BTreeMap::new(), 0);
+        let mut rig = Rig::new(BLOCKS / CHUNK, 2);
+        let mut seen = BTreeMap::new();
+        let mut ids = 0;
         rig.copier.offer_store_2(|| seed >= 45);
         rig.disk.is_dense = seed >= 75;
         for _ in 0..600 {

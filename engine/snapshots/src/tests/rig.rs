@@ -192,7 +192,8 @@ impl Disk {
                     bytes.extend_from_slice(self.block(block));
                     bytes.resize(count * BLOCK as usize, 0);
                 }
-                let (buf, skip) = (buffers.put(&bytes).buf, (request.offset % BLOCK) as u32);
+                let buf = buffers.put(&bytes).buf;
+                let skip = (request.offset % BLOCK) as u32;
                 return Ok(ReplyData::Read { buf, skip, len: request.len as u32, zero: false });
             }
             ClientOp::Extents { .. } => {
@@ -354,8 +355,9 @@ impl Rig {
 
     pub(super) fn request(&mut self, conn: ConnId, op: ClientOp, blocks: std::ops::Range<u64>) -> Cookie {
         self.next += 1;
-        let (cookie, offset, len) =
-            (Cookie(self.next), blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let cookie = Cookie(self.next);
+        let offset = blocks.start * BLOCK;
+        let len = (blocks.end - blocks.start) * BLOCK;
         let input = ClientInput::Request(ClientRequest { conn, cookie, op, offset, len, fua: false });
         self.copier.handle_client(self.now, input, &mut self.disk, &mut self.buffers);
         cookie
@@ -376,8 +378,9 @@ impl Rig {
 
     pub(super) fn begin_trim(&mut self, blocks: std::ops::Range<u64>) -> Cookie {
         self.next += 1;
-        let (cookie, offset, len) =
-            (Cookie(self.next), blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let cookie = Cookie(self.next);
+        let offset = blocks.start * BLOCK;
+        let len = (blocks.end - blocks.start) * BLOCK;
         let request = ClientRequest { conn: CLIENT, cookie, op: ClientOp::Zero, offset, len, fua: false };
         self.copier.handle_trim(self.now, request, &mut self.disk, &mut self.buffers);
         cookie

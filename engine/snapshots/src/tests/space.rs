@@ -49,7 +49,8 @@ fn a_larger_store_and_a_larger_volume_keep_the_snapshots() {
     rig.disk.size -= BLOCK;
     rig.write(0..255, 1);
     rig.create(1);
-    (rig.disk.store, rig.disk.size) = (Some(Store { id: 7, size: 4 << 20 }), 512 * BLOCK);
+    rig.disk.store = Some(Store { id: 7, size: 4 << 20 });
+    rig.disk.size = 512 * BLOCK;
     rig.write(0..512, 2);
     rig.create(2);
     rig.fail_over(|_| false);
@@ -175,7 +176,8 @@ fn a_volume_whose_write_hangs_does_not_settle_and_holds_no_write_for_that() {
     let mut rig = Rig::new(8, 2);
     rig.begin_write(0..1, 1);
     rig.wait(std::time::Duration::from_secs(1));
-    let (ticket, other) = (rig.begin(Command::Settle), rig.begin_write(5..6, 2));
+    let ticket = rig.begin(Command::Settle);
+    let other = rig.begin_write(5..6, 2);
     rig.run_but(|request| request.offset == 0 && request.len > 0);
     assert!(rig.replies.contains_key(&other) && !rig.answers.contains_key(&ticket));
     rig.wait(std::time::Duration::from_secs(5));
@@ -188,7 +190,8 @@ fn a_store_that_cannot_be_written_is_given_up_and_the_write_goes_on() {
     let mut rig = Rig::new(8, 2);
     rig.create(1);
     rig.disk.bad.insert(table());
-    let (cookie, ticket) = (rig.begin_write(0..1, 1), rig.begin(Command::Create(point(2))));
+    let cookie = rig.begin_write(0..1, 1);
+    let ticket = rig.begin(Command::Create(point(2)));
     rig.outlast_repeats();
     assert!(rig.disk.gives_up && !rig.replies.contains_key(&cookie), "the write waits for the commit [P4]");
     rig.disk.store = None;

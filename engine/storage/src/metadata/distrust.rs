@@ -27,7 +27,8 @@ pub fn mark_for_comparison(volume: &mut OpenVolume) -> io::Result<()> {
     // Clear the clean mark and the boot id, so that a failover prefers any other member if all members have restarted
     // [R6].
     if !mutated(Mutation::ForeignWriteStaysClean) {
-        (image.superblock.clean, image.superblock.os_boot) = (None, 0);
+        image.superblock.clean = None;
+        image.superblock.os_boot = 0;
     }
     // The snapshots read from the data object what no write has changed, and the other program has copied
     // nothing [P15].
@@ -75,7 +76,8 @@ impl StagedMetadata {
         lock_wait: Duration,
     ) -> Result<Self, OpenError> {
         let beside = |suffix| durable::with_suffix(&paths.meta, suffix);
-        let (staged, stand_in) = (beside(".doubt"), beside(".none"));
+        let staged = beside(".doubt");
+        let stand_in = beside(".none");
         // New metadata always treats the content of a device as unknown. For a file, create the metadata for an empty
         // stand-in file. The real data file has another identity, so the next open treats its content as unknown [R15].
         let is_device = fs::metadata(&paths.data).is_ok_and(|found| found.file_type().is_block_device());

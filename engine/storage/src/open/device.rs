@@ -129,7 +129,8 @@ impl DeviceRecords {
 
     /// Describes the device with this device number. Without sysfs, only the number is known.
     pub(super) fn device(&self, number: u64) -> Device {
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         let dir =
             fs::canonicalize(self.root.join(format!("sys/dev/block/{major}:{minor}"))).unwrap_or_default();
         let name = name_of(&dir);
@@ -267,7 +268,8 @@ impl DeviceRecords {
 
     /// The device's entry in udev's database, `/run/udev/data`. Empty if there is none.
     fn record_of(&self, number: u64) -> Vec<u8> {
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         read(&self.root.join(format!("run/udev/data/b{major}:{minor}")), RECORD_LEN_MAX)
     }
 

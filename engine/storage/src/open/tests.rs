@@ -26,7 +26,8 @@ fn only_their_owner_reads_the_files_of_a_replica_also_those_of_an_earlier_releas
 fn what_was_made_is_what_is_opened() {
     let dir = tempfile::tempdir().unwrap();
     let made = make(&dir, SIZE);
-    let (superblock, layout) = (made.image.superblock.clone(), made.image.layout());
+    let superblock = made.image.superblock.clone();
+    let layout = made.image.layout();
     assert_eq!(made.image.dirty[&ReplicaSlot(1)].count(), 0, "nobody lacks anything");
     drop(made);
     assert_eq!(std::fs::metadata(paths(&dir).meta).unwrap().len(), layout.file_len());

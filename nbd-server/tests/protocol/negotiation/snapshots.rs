@@ -45,7 +45,8 @@ fn answer(kind: u32, export: &str, queries: &[&str]) -> Vec<String> {
 /// The points whose changes the admission to `export` is asked for, after these options.
 fn since(options: &[Vec<u8>], export: &str) -> Vec<u128> {
     let input = [fixed(), structured(), options.concat(), info(NBD_OPT_GO, export, &[])].concat();
-    let (mut input, mut machine) = (&input[..], Negotiation::new(ClientOrigin::Unix, &mut Vec::new()));
+    let mut input = &input[..];
+    let mut machine = Negotiation::new(ClientOrigin::Unix, &mut Vec::new());
     loop {
         let Want::Bytes(len) = machine.wants() else { panic!("an option is discarded") };
         let bytes;
@@ -71,7 +72,9 @@ fn a_snapshot_lists_a_dirty_bitmap_for_each_older_point() {
 
 #[test]
 fn dirty_bitmaps_are_selected_by_full_name_and_for_one_export() {
-    let (p0, p2, newer) = ("qemu:dirty-bitmap:p0", "qemu:dirty-bitmap:p2", "qemu:dirty-bitmap:p4");
+    let p0 = "qemu:dirty-bitmap:p0";
+    let p2 = "qemu:dirty-bitmap:p2";
+    let newer = "qemu:dirty-bitmap:p4";
     let queries = [p2, "qemu:", "qemu:dirty-bitmap:", "base:allocation", "blkrepl:dirty", newer, p0, p2];
     let chosen = ["1 base:allocation", "3 qemu:dirty-bitmap:p0", "4 qemu:dirty-bitmap:p2"];
     assert_eq!(answer(NBD_OPT_SET_META_CONTEXT, "vol0@p3", &queries), chosen);
@@ -84,7 +87,8 @@ fn dirty_bitmaps_are_selected_by_full_name_and_for_one_export() {
 fn too_many_dirty_bitmaps_are_refused_and_select_nothing() {
     let names: Vec<String> = (0..=BITMAPS_MAX).map(|n| format!("qemu:dirty-bitmap:p{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let (most, more) = (set_contexts("vol0@p8", &names[1..]), set_contexts("vol0@p8", &names));
+    let most = set_contexts("vol0@p8", &names[1..]);
+    let more = set_contexts("vol0@p8", &names);
     assert_eq!(since(std::slice::from_ref(&most), "vol0@p8").len(), BITMAPS_MAX);
     assert_eq!(replies_to(&[structured(), more.clone()].concat(), &Snapshots(9))[1].1, NBD_REP_ERR_TOO_BIG);
     assert!(since(&[most, more], "vol0@p8").is_empty());

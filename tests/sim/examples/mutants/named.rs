@@ -83,7 +83,8 @@ impl TestBinaries {
             let (krate, path) = locate(name).with_context(|| format!("the test {name} names no crate"))?;
             by_crate.entry(krate).or_default().insert(path, name);
         }
-        let (mut all_passed, mut all_finished) = (Vec::new(), true);
+        let mut all_passed = Vec::new();
+        let mut all_finished = true;
         for (krate, paths) in by_crate {
             let binary =
                 self.0.get(krate).with_context(|| format!("cargo built no tests of blkrepl_{krate}"))?;

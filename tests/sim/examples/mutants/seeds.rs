@@ -84,7 +84,8 @@ pub(crate) fn control(rows: &[&Row], first: u64, count: u64, jobs: usize, lockst
     let simulators: Vec<Simulator> = rows.iter().filter_map(|row| Simulator::of(row.by, lockstep)).collect();
     let mut left: BTreeSet<String> = simulators.iter().map(|s| s.name()).collect();
     let each = count / left.len().max(1) as u64 + 1;
-    let (mut good, mut seeds) = (true, 0);
+    let mut good = true;
+    let mut seeds = 0;
     for simulator in simulators.into_iter().filter(|s| left.remove(&s.name())) {
         seeds += each;
         if let Some(Hit { seed, broken: (what, text) }) = lowest(None, simulator, first, each, jobs) {

@@ -191,7 +191,8 @@ fn kept(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
         .map(|entry| entry.map(|e| e.path()))
         .collect::<Result<_, _>>()?;
     files.sort();
-    let (mut clean, mut failed) = (0, 0);
+    let mut clean = 0;
+    let mut failed = 0;
     for file in files {
         let text =
             std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;

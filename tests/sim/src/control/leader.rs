@@ -94,7 +94,8 @@ impl Model {
 
     pub(super) fn sees_leadership(&mut self, node: NodeId) {
         let Some(leadership) = self.nodes[&node].believes else { return };
-        let (now, last) = (self.local(node), self.last_log());
+        let now = self.local(node);
+        let last = self.last_log();
         let lead = self.lead(node);
         if lead.table.leadership() != Some(leadership) {
             *lead = Lead { table: std::mem::take(&mut lead.table), ..Lead::default() };
@@ -181,14 +182,16 @@ impl Model {
     }
 
     fn renewal_answer(&mut self, leader: NodeId, renewal: &Renewal, answer: Result<LeaseGrant, String>) {
-        let (node, nonce) = (renewal.member.node, renewal.nonce);
+        let node = renewal.member.node;
+        let nonce = renewal.nonce;
         if let Some(after) = self.arrival(leader, node, S) {
             self.later(after, node, Step::RenewAnswer(nonce, Box::new(answer)));
         }
     }
 
     fn grant(&mut self, leader: NodeId, renewal: Renewal, leadership: Leadership, read: usize) {
-        let (state, now) = (self.current(leader), self.local(leader));
+        let state = self.current(leader);
+        let now = self.local(leader);
         let Renewal { member, nonce, ref volumes } = renewal;
         let lead = self.lead(leader);
         // What is unhealthy is excluded before this grant counts.
@@ -235,7 +238,8 @@ impl Model {
         if lead.table.leadership() != Some(leadership) {
             return self.answer(leader, from, Reply::NotLeader);
         }
-        let (mut held, mut primary) = (None, None);
+        let mut held = None;
+        let mut primary = None;
         if let Some(v) = state.volumes.get(&volume) {
             if v.epoch < epoch {
                 return self.answer(leader, from, Reply::Declined("an epoch that does not exist".into()));
@@ -253,7 +257,8 @@ impl Model {
     }
 
     pub(super) fn wait_lease(&mut self, leader: NodeId, waiting: Waiting) {
-        let (state, now) = (self.current(leader), self.local(leader));
+        let state = self.current(leader);
+        let now = self.local(leader);
         let Some((volume, _)) = waiting.command.op.changes_primary() else { return };
         let lead = &self.nodes[&leader].lead;
         let verdict = if lead.table.leadership() != Some(waiting.leadership) {
@@ -329,7 +334,8 @@ impl Model {
     // Services.
 
     fn place_services(&mut self, leader: NodeId, leadership: Leadership) {
-        let (state, now) = (self.current(leader), self.local(leader));
+        let state = self.current(leader);
+        let now = self.local(leader);
         let lead = self.lead(leader);
         let mut ops = lead.placer.decide(&state, &lead.table, now);
         ops.retain(|op| !lead.placing.contains(op));
@@ -364,7 +370,8 @@ impl Model {
     }
 
     pub(super) fn leader_tick(&mut self, node: NodeId) {
-        let (state, now) = (self.current(node), self.local(node));
+        let state = self.current(node);
+        let now = self.local(node);
         let Some(leadership) = self.nodes[&node].lead.table.leadership() else { return };
         self.later(TICK, node, Step::LeaderTick);
         self.place_services(node, leadership);

@@ -643,7 +643,8 @@ impl ControlPlane for Model {
         self.now = at;
         self.blocked.clear();
         self.slow = (1, 0);
-        (self.lose, self.double) = (0, 0);
+        self.lose = 0;
+        self.double = 0;
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.node(node).stale_until = 0;
             self.later(MS, node, Step::Apply);

@@ -190,7 +190,8 @@ impl Model {
             return;
         }
         call.attempt += 1;
-        let (attempt, limit) = (call.attempt, call.limit.min(call.deadline - now));
+        let attempt = call.attempt;
+        let limit = call.limit.min(call.deadline - now);
         let command = call.command.clone();
         let Some(leader) = self.nodes[&node].leader else {
             return self.later(ATTEMPT_INTERVAL, node, Step::Attempt(id));

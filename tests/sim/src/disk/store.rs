@@ -81,12 +81,14 @@ impl Disk {
         let common = self.store().zip(other.store()).filter(|(a, b)| a.id == b.id);
         let len = common.map_or(0, |(a, b)| at(a.size.min(b.size) / SECTOR));
         let sectors = |disk: &'a Self| disk.store.as_ref().map_or(&[][..], |object| &object.sectors[..len]);
-        let (own, others) = (sectors(self), sectors(other));
+        let own = sectors(self);
+        let others = sectors(other);
         (0..len).filter(move |n| own[*n].seen != others[*n].seen).map(|n| STORE_SECTOR + n as u64)
     }
 
     fn store_bitmap(&self, area: Area) -> Option<PagedBitmap> {
-        let (store, object) = (self.store()?, self.store.as_ref()?);
+        let store = self.store()?;
+        let object = self.store.as_ref()?;
         let layout = Layout::of_store(&self.geometry, store);
         let salt = VolumeId(!self.volume.0 ^ u128::from(store.id));
         let mut read = Self::reader(&object.meta);

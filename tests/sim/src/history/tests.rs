@@ -165,10 +165,12 @@ fn falsified_content_is_excused_and_counted() {
 #[test]
 fn the_fast_check_agrees_with_trying_every_order() {
     let mut rng = crate::rng::Rng::new(11);
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for _ in 0..4000 {
         let mut h = History::new(8);
-        let (writes, reads) = (1 + rng.below(3), 1 + rng.below(3));
+        let writes = 1 + rng.below(3);
+        let reads = 1 + rng.below(3);
         for _ in 0..writes {
             let asked = rng.below(40);
             let answered = if rng.chance(250) { NEVER } else { asked + 1 + rng.below(20) };
@@ -217,7 +219,8 @@ fn any_order(h: &History, done: &mut Vec<usize>, value: u64) -> bool {
 #[test]
 fn after_a_rollback_a_sector_holds_the_snapshot_or_something_newer() {
     let mut h = History::new(8);
-    let (kept, undone) = (write(&mut h, 10, 20), write(&mut h, 30, 40));
+    let kept = write(&mut h, 10, 20);
+    let undone = write(&mut h, 30, 40);
     h.promise_ends(50, true);
     h.rolled_back(50, vec![tag(kept, 0)]);
     assert_eq!(h.outdated(0, tag(kept, 0)), None);

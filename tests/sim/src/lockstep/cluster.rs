@@ -373,7 +373,8 @@ impl Cluster {
                     None => {}
                     Some(Err(e)) => ended.push((*id, e.to_string())),
                     Some(Ok(control)) => {
-                        let (state, leases) = (control.cluster_state(), control.leases());
+                        let state = control.cluster_state();
+                        let leases = control.leases();
                         let failed = control.failed();
                         run.up = Some(Up { control, state, leases, failed });
                     }

@@ -63,7 +63,9 @@ impl Environment for SimEnv {
     }
 
     fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
-        let (process, slow, flush) = (Arc::clone(&self.process), self.slow, self.flush);
+        let process = Arc::clone(&self.process);
+        let slow = self.slow;
+        let flush = self.flush;
         self.process.start(worker.run(move |flushes| {
             let taken = process.draw(|rng| job_time(rng, slow)) + Time::from(flushes) * flush;
             process.pause(taken)

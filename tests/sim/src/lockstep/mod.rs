@@ -39,7 +39,8 @@ mod tests {
     #[test]
     fn the_control_plane_keeps_its_promises_and_a_seed_is_the_same_every_time() {
         for seed in (1..=12).chain(KEPT) {
-            let (mut first, mut again) = (String::new(), String::new());
+            let mut first = String::new();
+            let mut again = String::new();
             let stats = run(seed, Some(&mut first)).unwrap_or_else(|v| panic!("seed {seed}: {v:?}"));
             assert_eq!(run(seed, Some(&mut again)), Ok(stats), "seed {seed}");
             assert!(first == again, "seed {seed}: another trace");

@@ -267,7 +267,9 @@ impl State {
     /// Sends from one end to the other, behind what that end sent before.
     fn send(&mut self, now: Time, from_end: End, what: What) {
         let Some(end) = self.ends.get(&from_end) else { return };
-        let (from, to, last) = (end.node, end.peer, end.last);
+        let from = end.node;
+        let to = end.peer;
+        let last = end.last;
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let mut delay = self.rng.skewed(link.delay_min.max(1), link.delay_max.max(link.delay_min + 1));
         for _ in 0..4 {

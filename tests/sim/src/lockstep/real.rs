@@ -396,7 +396,8 @@ impl ControlPlane for Real {
                 // What is under way is lost, or was heard and is sent again.
                 for _ in 0..count {
                     let ids = self.ids();
-                    let (a, b) = (self.rng.pick(&ids), self.rng.pick(&ids));
+                    let a = self.rng.pick(&ids);
+                    let b = self.rng.pick(&ids);
                     self.cluster.net.reset(a, b);
                 }
             }

@@ -163,7 +163,8 @@ pub(super) fn registered(cluster: &Cluster) -> bool {
 #[test]
 fn a_cluster_is_founded_and_elects_on_disks_that_take_half_a_second_to_flush() {
     // Two nodes that become candidates at the same moment split the vote. That is rare, and costs one round more.
-    let (mut elections, mut split) = (0, 0);
+    let mut elections = 0;
+    let mut split = 0;
     for (flush, seed) in [0, 20, 80, 120, 500].into_iter().flat_map(|f| (1..=5).map(move |s| (f * MS, s))) {
         let mut cluster = started(flush, seed);
         let founded =
@@ -190,7 +191,8 @@ fn leases_last_while_commands_are_written_to_slow_disks() {
     let mut cluster = started(flush, 3);
     until(&mut cluster, 60 * S, "founded", |c| leader(c).is_some() && registered(c));
     assert!(run(&mut cluster, 5 * S).is_empty());
-    let (first, mut submitted) = (leader(&cluster), 0);
+    let first = leader(&cluster);
+    let mut submitted = 0;
     let end = cluster.now.get() + 60 * S;
     while cluster.now.get() < end {
         if cluster.now.get() / (4 * S) > submitted {

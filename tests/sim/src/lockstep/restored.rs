@@ -50,7 +50,8 @@ fn a_follower(cluster: &Cluster) -> u64 {
 #[test]
 fn r13_a_follower_whose_log_shrank_is_refused_ends_nobody_and_rejoins() {
     let mut cluster = founded();
-    let (leads, id) = (leader(&cluster).expect("there is one"), a_follower(&cluster));
+    let leads = leader(&cluster).expect("there is one");
+    let id = a_follower(&cluster);
     restore(&mut cluster, id);
     for _ in 0..2 {
         cluster.start(id);
@@ -58,12 +59,14 @@ fn r13_a_follower_whose_log_shrank_is_refused_ends_nobody_and_rejoins() {
     }
     assert_eq!(leader(&cluster), Some(leads));
 
-    let (node, known) = (NodeId(id), state(&cluster, leads));
+    let node = NodeId(id);
+    let known = state(&cluster, leads);
     submit(&mut cluster, leads, ClusterOp::InviteAgain { node, key: 7, expires: 1 });
-    let (clock, starts) = (cluster.machines[&id].clock, known.newest(node).expect("it has run").boot);
+    let clock = cluster.machines[&id].clock;
+    let starts = known.newest(node).expect("it has run").boot;
     cluster.add_joining(id, clock, known.cluster.expect("it is founded"), starts);
-    let (store, addrs) =
-        (cluster.machines[&id].store, NodeAddrs { control: addr_of(id), ..NodeAddrs::default() });
+    let store = cluster.machines[&id].store;
+    let addrs = NodeAddrs { control: addr_of(id), ..NodeAddrs::default() };
     submit(&mut cluster, leads, ClusterOp::Admit { node, key: 7, store, addrs, public_key: None });
     cluster.start(id);
     assert!(run(&mut cluster, 5 * S).is_empty());

@@ -34,7 +34,8 @@ impl Agent {
         if (state.applied, until) == (self.state.applied, self.until) {
             return None;
         }
-        (self.state, self.until) = (Arc::clone(state), until);
+        self.state = Arc::clone(state);
+        self.until = until;
         let runs = state.services.runs_on(self.me.node).map(|(name, service, run)| {
             let incoming = service.incoming.as_ref();
             let target = incoming.filter(|to| to.phase == Phase::Prepared && run.phase == Phase::Running);
@@ -52,7 +53,8 @@ impl Agent {
     }
 
     pub(super) fn report(&mut self, supervisor: &Supervisor, env: &mut Env) {
-        let (by, services) = (self.me, &self.state.services);
+        let by = self.me;
+        let services = &self.state.services;
         let offers = env.now >= self.withdrawn_until;
         let offer = (services.hosts.contains(&by.node) != offers).then_some(ServiceOp::Offer { by, offers });
         let reports = services.runs_on(by.node).filter_map(|(name, service, run)| {

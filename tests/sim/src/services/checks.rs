@@ -80,7 +80,9 @@ impl Services {
 
     /// Invariant 8: no run is told to end or to migrate without a cause, and a node's return is none.
     pub(super) fn check_change(&mut self, before: &ClusterState) {
-        let (state, checks, out) = (&self.committed, &mut self.checks, &mut self.env.out);
+        let state = &self.committed;
+        let checks = &mut self.checks;
+        let out = &mut self.env.out;
         let mut moved = BTreeSet::new();
         for (name, service) in &state.services.by_name {
             let Some(old) = before.services.by_name.get(name) else { continue };
@@ -124,7 +126,8 @@ impl Services {
     }
 
     pub(super) fn note_health(&mut self) {
-        let (now, services) = (self.env.now, &self.committed.services);
+        let now = self.env.now;
+        let services = &self.committed.services;
         let runs = |(_, service, run): (_, &Service, &Run)| {
             let lives =
                 self.supervisors.get(&run.node).is_some_and(|supervisor| supervisor.runs(run.id, now));

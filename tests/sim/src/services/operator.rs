@@ -45,7 +45,8 @@ impl Services {
             spec.start.push(Step::Exec(name.into()));
         }
         if name == "web" {
-            (spec.after, spec.with) = (vec!["db".into()], vec!["db".into()]);
+            spec.after = vec!["db".into()];
+            spec.with = vec!["db".into()];
         }
         Some(ServiceOp::Create { name: name.into(), spec: Box::new(spec), enabled: true })
     }
@@ -54,7 +55,8 @@ impl Services {
         let rng = &mut self.env.rng;
         let name = String::from(rng.pick(&NAMES));
         let services = &self.committed.services;
-        let (service, hosts) = (&services.by_name[&name], Vec::from_iter(services.hosts.iter().copied()));
+        let service = &services.by_name[&name];
+        let hosts = Vec::from_iter(services.hosts.iter().copied());
         match rng.below(10) {
             0..8 if services.maintenance.is_some() => ServiceOp::Maintenance { since: None },
             0..8 if service.paused => ServiceOp::Pause { name, paused: false },

@@ -111,7 +111,8 @@ impl Supervisor {
         if env.now < self.hangs_until || self.is_overdue(env.now) {
             return;
         }
-        let (orders, now) = (&self.orders, self.clock.local(env.now));
+        let orders = &self.orders;
+        let now = self.clock.local(env.now);
         // An end is remembered until the cluster knows: a run never starts twice.
         self.jobs.retain(|id, job| job.stage != Stage::Ended || orders.runs.contains_key(id));
         for (id, order) in &orders.runs {
@@ -226,7 +227,8 @@ impl Job {
     }
 
     fn enter(&mut self, stage: Stage, env: &mut Env) {
-        (self.stage, self.due) = (stage, env.within(STEP_MAX));
+        self.stage = stage;
+        self.due = env.within(STEP_MAX);
     }
 
     fn fail(&mut self, reason: &str, env: &mut Env) {
@@ -253,7 +255,8 @@ impl Job {
         };
         self.say(what, reason, env);
         if progress.is_end() {
-            (self.stage, self.has_programs) = (Stage::Ended, false);
+            self.stage = Stage::Ended;
+            self.has_programs = false;
         }
         self.record.push((env.now, progress));
     }

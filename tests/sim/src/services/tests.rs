@@ -10,7 +10,8 @@ use crate::{Options, Stats, run, run_lockstep};
 
 /// The state at an index at which `db` has a run on a node.
 fn state(applied: u64, id: u64, node: u64) -> ClusterState {
-    let (id, node) = (LogIndex(id), NodeId(node));
+    let id = LogIndex(id);
+    let node = NodeId(node);
     let run =
         Run { author: None, id, node, phase: Phase::Starting, pause_ms: 0, started: None, ending: None };
     let mut state = ClusterState { applied: LogIndex(applied), ..ClusterState::default() };
@@ -55,7 +56,8 @@ fn a_move_that_nobody_asked_for_is_a_fail_back() {
         services.commit(0, &Arc::new(state(1, 1, 2)));
         let mut moved = state(2, 1, 2);
         let db = moved.services.by_name.get_mut("db").unwrap();
-        (db.target, db.run.as_mut().unwrap().ending) = (Some(NodeId(1)), Some("moved".into()));
+        db.target = Some(NodeId(1));
+        db.run.as_mut().unwrap().ending = Some("moved".into());
         services.commit(S, &Arc::new(moved));
         assert_eq!(broken(&mut services), expected);
     }

@@ -27,7 +27,9 @@ impl World {
 
     pub(crate) fn tell_services(&mut self, id: NodeId, state: &Arc<ClusterState>, lease: &LeaseSnapshot) {
         let n = self.node_ref(id);
-        let (is_up, me, clock) = (n.is_up(), n.me(), n.clock);
+        let is_up = n.is_up();
+        let me = n.me();
+        let clock = n.clock;
         if let Some(services) = self.services.as_mut().filter(|_| is_up) {
             services.hear(self.now, me, clock, state, lease);
         }
@@ -71,7 +73,8 @@ impl World {
         // A slow log leaves time for the node's return between the leader's judgement and its commit.
         let slow = FaultKind::SlowControl;
         if self.options.always.has(slow) || self.options.faults.has(slow) && self.rng.chance(300) {
-            let (factor, until) = (self.rng.between(10, 40), self.now + length + S);
+            let factor = self.rng.between(10, 40);
+            let until = self.now + length + S;
             self.control().disturb(self.now, Disturbance::Slow { factor, until });
         }
         match outage {

@@ -130,7 +130,8 @@ impl Links {
     /// The session at `place`, unless it has ended.
     fn session(&mut self, world: &World, place: Place) -> Option<&mut Session> {
         let ends = world.conns[place.conn].ends;
-        let (id, fresh) = (ends[place.side].session?, self.channels.len() as u64);
+        let id = ends[place.side].session?;
+        let fresh = self.channels.len() as u64;
         let channel = *self.channels.entry(place).or_insert(fresh);
         if channel == fresh {
             let ends = ends.map(|end| Member { node: end.node, incarnation: end.incarnation });
@@ -148,7 +149,8 @@ impl Links {
     pub(super) fn queue(&mut self, world: &World, place: Place, message: &PeerMsg, mut frame: Frame) {
         let Some(session) = self.session(world, place) else { return };
         session.detour.note(message, session.queued.is_empty());
-        (frame.number, session.sent) = (session.sent, session.sent + 1);
+        frame.number = session.sent;
+        session.sent = session.sent + 1;
         session.queued.push(frame);
         let node = session.node();
         self.plan_turn(world.now, node);
@@ -229,10 +231,12 @@ impl Links {
     }
 
     fn route(&mut self, world: &mut World, session: &mut Session) {
-        let (Place { conn, side, .. }, node) = (session.place, session.node());
+        let Place { conn, side, .. } = session.place;
+        let node = session.node();
         let batch =
             Batch { len: session.queued.iter().map(Frame::len).sum(), must_wait: self.rng.chance(50) };
-        let (links, has_room) = (&self.links, self.rng.chance(980));
+        let links = &self.links;
+        let has_room = self.rng.chance(980);
         let keeps_up = |link| has_room && links[at(link)].phases[side] == Phase::Up;
         let board = self.boards.get_mut(&node).expect("only data nodes have sessions");
         match session.detour.route(board, batch, keeps_up) {
@@ -261,7 +265,8 @@ impl Links {
     }
 
     fn dial(&mut self, world: &mut World, ends: [Member; 2], reactor: u64) {
-        let (link, phases) = (self.links.len() as u64, [Phase::Handshake; 2]);
+        let link = self.links.len() as u64;
+        let phases = [Phase::Handshake; 2];
         self.links.push(Link { ends, phases, reactor, sent: Default::default(), last_at: [0; 2] });
         for side in 0..2 {
             self.queue.push(world.now + 4 * world.latency(ends[0].node, ends[1].node), Event::Up(link, side));
@@ -290,7 +295,8 @@ impl Links {
         if link.phases[side] != Phase::Up {
             return;
         }
-        let (from, to) = (link.ends[side].node, link.ends[1 - side].node);
+        let from = link.ends[side].node;
+        let to = link.ends[1 - side].node;
         if let Some(frame) = what.1.first_mut() {
             world.damage_on_its_way(from, to, frame);
         }
@@ -301,7 +307,8 @@ impl Links {
 
     fn arrives(&mut self, worlds: &mut [World], id: u64, side: usize) {
         let link = &mut self.links[at(id)];
-        let (node, is_up) = (link.ends[side].node, link.phases[side] == Phase::Up);
+        let node = link.ends[side].node;
+        let is_up = link.phases[side] == Phase::Up;
         let Some((signal, frames)) = link.sent[1 - side].pop_front().filter(|_| is_up) else { return };
         let board = self.board(node);
         board.hear(id);
@@ -375,8 +382,11 @@ impl Links {
         if open.is_empty() || places.is_empty() {
             return;
         }
-        let (id, side, now) = (self.rng.pick(&open), at(self.rng.below(2)), worlds[0].now);
-        let (link, until) = (&mut self.links[at(id)], now + self.rng.skewed(MS, 400 * MS));
+        let id = self.rng.pick(&open);
+        let side = at(self.rng.below(2));
+        let now = worlds[0].now;
+        let link = &mut self.links[at(id)];
+        let until = now + self.rng.skewed(MS, 400 * MS);
         match self.rng.below(20) {
             0..7 => link.last_at[side] = link.last_at[side].max(until),
             7..14 => {
@@ -398,7 +408,8 @@ impl Links {
 /// Gives a replica the frames that have arrived for it, and checks their order [R34].
 fn read(session: &mut Session, worlds: &mut [World]) {
     while session.is_open(worlds) {
-        let (detour, node) = (&mut session.detour, session.ends[session.place.side].node);
+        let detour = &mut session.detour;
+        let node = session.ends[session.place.side].node;
         let world = &mut worlds[session.place.volume];
         let is_carried = detour.reads_link() && !session.carried.is_empty();
         let from = if is_carried { &mut session.carried } else { &mut session.own };

@@ -31,7 +31,8 @@ impl Several {
             worlds.push(next);
         }
         for world in &mut worlds {
-            (world.notices, world.may_strike) = (Some(Vec::new()), false);
+            world.notices = Some(Vec::new());
+            world.may_strike = false;
         }
         worlds[0].start_all();
         let mut all = Self { links: Links::new(rng, &worlds[0]), worlds, text: String::new() };

@@ -207,8 +207,8 @@ impl World {
 
     fn check_content(&mut self, invariant: Invariant, point: PointId, first: u64, tags: &[u64]) {
         if let Err((sector, known)) = self.snapshots.book.point(point).holds(first, tags) {
-            let (found, known) =
-                (self.history.describe(tags[at(sector - first)]), self.history.describe(known));
+            let found = self.history.describe(tags[at(sector - first)]);
+            let known = self.history.describe(known);
             self.broke(
                 invariant,
                 format!("sector {sector} is {found}, but snapshot {} had {known}", point.0),
@@ -339,7 +339,8 @@ impl World {
         }
         self.snapshots.is_damaged = false;
         let may_have_evicted = std::mem::replace(&mut self.snapshots.may_evict, is_crowded);
-        let (driver, book) = (&mut self.nodes[at(id.0 - 1)].driver, &mut self.snapshots.book);
+        let driver = &mut self.nodes[at(id.0 - 1)].driver;
+        let book = &mut self.snapshots.book;
         // The last copier may have ended between an eviction and its notice.
         if is_new && may_have_evicted {
             book.allow(SNAPSHOT, EVICTED);
@@ -405,7 +406,8 @@ impl World {
         }
         let snapshots = &mut self.snapshots;
         if store(old) != store(new) {
-            (snapshots.rolling_back, snapshots.has_gaps) = (None, false);
+            snapshots.rolling_back = None;
+            snapshots.has_gaps = false;
             snapshots.lost_stores.clear();
             // The id of a store that was given up is never used again.
             snapshots.wanted.take_if(|(wanted, _)| Some(wanted.id) == store(old));

@@ -91,7 +91,8 @@ impl Memory for Buffers<'_> {
     }
 
     fn get(&self, buf: BufId, skip: usize, len: usize) -> Vec<u8> {
-        let (sector, tags) = (at(SECTOR), self.0.tags(buf));
+        let sector = at(SECTOR);
+        let tags = self.0.tags(buf);
         self.1.bytes(&tags[skip / sector..(skip + len).div_ceil(sector)])[skip % sector..][..len].to_vec()
     }
 
@@ -107,7 +108,8 @@ impl World {
         let Some(mut replica) = n.replica.take() else { return };
         let mut copier = std::mem::take(&mut n.driver.copier);
         call(&mut copier, &mut replica, &mut Buffers(n, &mut self.snapshots.pages));
-        (n.replica, n.driver.copier) = (Some(replica), copier);
+        n.replica = Some(replica);
+        n.driver.copier = copier;
     }
 
     /// Gives a client's input to the copier, which passes it on to the core.
@@ -164,7 +166,8 @@ impl World {
         n.driver.copier.open_reader(conn, reader.point);
         n.driver.readers.insert(conn, reader);
         self.note("OPERATOR", format_args!("asks {id} for {op:?} of {reader:?}"));
-        let (offset, len) = (reader.first * SECTOR, reader.count * SECTOR);
+        let offset = reader.first * SECTOR;
+        let len = reader.count * SECTOR;
         let request = ClientRequest { conn, cookie: Cookie(0), op, offset, len, fua: false };
         self.client_input(id, ClientInput::Request(request));
     }

@@ -14,7 +14,8 @@ pub(super) const DIRECTORY_SECTORS: [u64; 3] = [0, 512, 1024];
 
 impl World {
     pub(crate) fn strike_store(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {
-        let (now, sectors) = (self.now, self.node_ref(id).disk.store_sectors());
+        let now = self.now;
+        let sectors = self.node_ref(id).disk.store_sectors();
         if kind == FaultKind::StoreError {
             self.node(id).disk.defects.store_broken_until = now + rng.skewed(10 * MS, 5 * S);
             return true;

@@ -76,9 +76,11 @@ impl World {
     fn make_point(&mut self, id: NodeId) {
         let served = self.node_ref(id).replica.as_ref().and_then(|replica| replica.served());
         let Some(store) = served.and_then(|served| served.store) else { return };
-        let (keeps_content, in_group) = (self.snapshots.rng.chance(750), self.snapshots.rng.chance(150));
+        let keeps_content = self.snapshots.rng.chance(750);
+        let in_group = self.snapshots.rng.chance(150);
         let point = self.snapshots.book.add(store.id, keeps_content, self.now);
-        let (name, group) = (point.0.to_string(), 1 + u16::from(in_group));
+        let name = point.0.to_string();
+        let group = 1 + u16::from(in_group);
         let new = NewPoint {
             id: point,
             name,
@@ -107,7 +109,8 @@ impl World {
     }
 
     fn read_some(&mut self, id: NodeId, point: &Point) {
-        let (rng, sectors) = (&mut self.snapshots.rng, point.size / SECTOR);
+        let rng = &mut self.snapshots.rng;
+        let sectors = point.size / SECTOR;
         let first = if rng.chance(500) { 0 } else { rng.below(sectors) };
         let most = (sectors - first).min(2048);
         let count = if rng.chance(500) { most } else { rng.between(1, most) };

@@ -30,10 +30,12 @@ impl World {
     }
 
     fn with_store_and(nodes: u8, options: Options) -> Self {
-        let (data_nodes, blocks) = (Some(nodes), Some(BLOCKS_MAX));
+        let data_nodes = Some(nodes);
+        let blocks = Some(BLOCKS_MAX);
         let mut world = Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..options });
         world.start_all();
-        (world.shape.settings.intent_regions_max, world.shape.settings.resync_window_bytes) = (256, 4096);
+        world.shape.settings.intent_regions_max = 256;
+        world.shape.settings.resync_window_bytes = 4096;
         world.shape.settings.peer_timeout = Duration::from_secs(1);
         world.until("the volume is served", |w| w.stage != Stage::Founding);
         world.stage = Stage::Ending { at: NEVER, by: NEVER };

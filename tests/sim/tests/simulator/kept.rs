@@ -34,7 +34,8 @@ fn a_seed_is_the_same_run_each_time_with_and_without_a_trace() {
     for seed in 1..6 {
         let quiet = run(seed, &Options { ops: 200, ..Options::default() });
         let traced = Options { ops: 200, trace: true, ..Options::default() };
-        let (one, two) = (run(seed, &traced), run(seed, &traced));
+        let one = run(seed, &traced);
+        let two = run(seed, &traced);
         assert_eq!(quiet.hash, one.hash, "seed {seed}");
         assert_eq!(one.trace, two.trace, "seed {seed}");
         assert!(!one.trace.is_empty() && quiet.trace.is_empty());

@@ -31,7 +31,8 @@ fn many_seeds(program: &str, words: &str, count: u64) -> Result<()> {
 
 /// Two processes print the same, in at least so many lines.
 fn same_twice(program: &str, words: &str, lines: usize) -> Result<()> {
-    let (one, two) = (output(program, words)?, output(program, words)?);
+    let one = output(program, words)?;
+    let two = output(program, words)?;
     ensure!(one.lines().count() >= lines, "fewer than {lines} lines of {words}: {one}");
     ensure!(
         one == two,

@@ -26,7 +26,8 @@ pub(super) fn older_etcd(cluster: &mut Kubernetes) -> Result<()> {
     restart(cluster, "cp -a etcd backup")?;
     cluster.delete(&[&format!("{CLAIMS}/older")]).and_then(|()| fill(cluster, "newer", "m2", &json!({})))?;
     cluster.until("the deletion", || Ok(volumes(cluster)? == 2))?;
-    let (name, id) = (volume_of(cluster, "newer")?, stored(cluster, "newer")?["id"].take());
+    let name = volume_of(cluster, "newer")?;
+    let id = stored(cluster, "newer")?["id"].take();
     restart(cluster, "rm -r etcd; mv backup etcd")?;
     cluster.until_event("m1", &name).and_then(|()| cluster.until_event("older", "blkrepl has no volume"))?;
 

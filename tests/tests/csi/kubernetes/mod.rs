@@ -26,7 +26,8 @@ fn play(name: &str, machines: u8, scenes: &[(&str, Scene)]) -> Result<()> {
         skipped(name, &reason);
         return Ok(());
     }
-    let (begun, mut cluster) = (Instant::now(), Kubernetes::start(crate::DRIVER.as_ref(), machines)?);
+    let begun = Instant::now();
+    let mut cluster = Kubernetes::start(crate::DRIVER.as_ref(), machines)?;
     let result = scenes.iter().try_for_each(|(title, scene)| {
         step(name, &format!("{title}, after {}", human(begun.elapsed())));
         scene(&mut cluster).context(title.to_string())

@@ -6,7 +6,9 @@ use blkrepl_tests::kubernetes::Kubernetes;
 
 pub(super) fn runs(cluster: &mut Kubernetes) -> Result<()> {
     let page = std::fs::read_to_string(workspace().join("docs/tutorial/kubernetes.md"))?;
-    let (mut said, mut off, mut compared) = (String::new(), String::new(), 0);
+    let mut said = String::new();
+    let mut off = String::new();
+    let mut compared = 0;
     for part in page.split("```") {
         if let Some(commands) = part.strip_prefix("sh\n") {
             // The harness has built and imported the image in the same way.

@@ -44,7 +44,8 @@ pub(super) fn a_mount_that_misses_the_kubelet_starts_no_pod(cluster: &mut Kubern
 /// Also `fsGroup`, a read-only mount, the primary near its pod, and a kubelet's directory behind a link.
 pub(super) fn one_machine_writes(cluster: &mut Kubernetes) -> Result<()> {
     let mut class = cluster.get("storageclasses/blkrepl")?;
-    (class["metadata"], class["parameters"]["via"]) = (json!({"name": "ublk"}), json!("ublk"));
+    class["metadata"] = json!({"name": "ublk"});
+    class["parameters"]["via"] = json!("ublk");
     cluster.create("storageclasses", &class)?;
     cluster.create(CLAIMS, &claim("one", &json!({"storageClassName": "ublk"})))?;
     let mut first = pod("first", "m3", "one", "echo unflushed >/data/file; stat -c %g /data");
@@ -90,8 +91,8 @@ pub(super) fn xfs_grows(cluster: &mut Kubernetes) -> Result<()> {
 
     // The clone has the same UUID, and is mounted beside its source.
     let mut more = size("2Gi");
-    (more["storageClassName"], more["dataSource"]) =
-        (json!("xfs"), json!({"kind": "PersistentVolumeClaim", "name": "grows"}));
+    more["storageClassName"] = json!("xfs");
+    more["dataSource"] = json!({"kind": "PersistentVolumeClaim", "name": "grows"});
     cluster.create(CLAIMS, &claim("clone", &more))?;
     run(
         cluster,
@@ -106,7 +107,8 @@ pub(super) fn xfs_grows(cluster: &mut Kubernetes) -> Result<()> {
 pub(super) fn a_raw_view_is_checked_and_grows(cluster: &mut Kubernetes) -> Result<()> {
     fill(cluster, "mend", "m1", &json!({})).and_then(|()| cluster.delete(&["pods/mend"]))?;
     let mut spec = cluster.get(&format!("persistentvolumes/{}", volume_of(cluster, "mend")?))?["spec"].take();
-    (spec["volumeMode"], spec["claimRef"]) = (json!("Block"), json!({"namespace": "default", "name": "raw"}));
+    spec["volumeMode"] = json!("Block");
+    spec["claimRef"] = json!({"namespace": "default", "name": "raw"});
     cluster.create("persistentvolumes", &json!({"metadata": {"name": "raw"}, "spec": spec}))?;
     cluster.create(CLAIMS, &claim("raw", &json!({"volumeMode": "Block"})))?;
     run(cluster, "fsck", "m1", "raw", "e2fsck -fp /data")?;
@@ -115,8 +117,8 @@ pub(super) fn a_raw_view_is_checked_and_grows(cluster: &mut Kubernetes) -> Resul
 }
 
 fn grow(cluster: &Kubernetes, [claim, pod]: [&str; 2], asked: &str, got: &str) -> Result<()> {
-    let (path, volume) =
-        (format!("{CLAIMS}/{claim}"), format!("persistentvolumes/{}", volume_of(cluster, claim)?));
+    let path = format!("{CLAIMS}/{claim}");
+    let volume = format!("persistentvolumes/{}", volume_of(cluster, claim)?);
     cluster.patch(&path, &json!({"spec": size(asked)}))?;
     cluster.until("the larger volume", || Ok(cluster.get(&volume)?["spec"]["capacity"]["storage"] == got))?;
     // A kubelet looks once a minute, or when the pod changes.

@@ -36,7 +36,8 @@ struct Block {
 /// The blocks of a page. Each is for the machines that the last paragraph before it names.
 fn blocks(text: &str) -> Vec<Block> {
     let mut found: Vec<Block> = Vec::new();
-    let (mut section, mut paragraph) = (0, String::new());
+    let mut section = 0;
+    let mut paragraph = String::new();
     let mut inside = false;
     for line in text.lines() {
         if let Some(title) = line.strip_prefix("## ") {
@@ -146,7 +147,9 @@ fn enter(site: &mut Site, section: u32) -> Result<()> {
 }
 
 fn follow(site: &mut Site, page: &[Block]) -> Result<()> {
-    let (mut section, mut token, mut said) = (0, String::new(), String::new());
+    let mut section = 0;
+    let mut token = String::new();
+    let mut said = String::new();
     for block in page {
         if block.section != section {
             section = block.section;

@@ -93,7 +93,8 @@ on_ways!(what_a_user_runs_into_ends_with_words, [nbd, ublk], |way| {
 
 on_ways!(what_is_sent_again_undoes_nothing, [nbd, ublk], |way| {
     // bash draws from 15 bits.
-    let (seed, seconds) = (depth::seed() % 32768, depth::rounds(5));
+    let seed = depth::seed() % 32768;
+    let seconds = depth::rounds(5);
     step("vm_nbd_once", &format!("seed {seed}"));
     let mut script =
         Script::new(way, "once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));

@@ -248,7 +248,8 @@ impl GuestCluster {
     }
 
     fn create_volume(&self) -> Result<()> {
-        let (size, replicas) = (self.size.to_string(), self.names().join(","));
+        let size = self.size.to_string();
+        let replicas = self.names().join(",");
         wait_for("the cluster to take the volume", BOOT_LIMIT, || {
             if self.volume().is_ok() {
                 return Ok(());

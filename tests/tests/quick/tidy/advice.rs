@@ -14,7 +14,8 @@ fn flags(command: &Command) -> Vec<String> {
 /// The word of an advised command line that `tree` does not know. `line` follows the program's name.
 pub(super) fn unknown_word<'a>(tree: &Command, line: &'a str) -> Option<&'a str> {
     let is_plain = |word: &str| word.bytes().all(|c| c.is_ascii_lowercase() || c == b'-');
-    let (mut command, mut words) = (tree, line.split_whitespace().peekable());
+    let mut command = tree;
+    let mut words = line.split_whitespace().peekable();
     while let Some(word) = words.next_if(|word| is_plain(word) && !word.starts_with('-')) {
         match command.find_subcommand(word) {
             Some(verb) => command = verb,
@@ -44,7 +45,9 @@ fn an_unknown_verb_or_flag_is_noticed() {
 
 #[test]
 fn each_advised_command_exists_with_its_flags() {
-    let (tree, mut findings, mut count) = (built(), Vec::new(), 0);
+    let tree = built();
+    let mut findings = Vec::new();
+    let mut count = 0;
     for source in sources().iter().filter(|source| !source.is_test_file() && source.name() != "CHANGELOG.md")
     {
         // A long text goes on in the next line.

@@ -82,7 +82,8 @@ fn paths_in(code: &str, module: &[String]) -> Vec<Module> {
         .fold(code.to_owned(), |text, mark| text.replace(mark, &format!(" {mark} ")));
     let is_token = |c: char| c.is_alphanumeric() || "_:{},;".contains(c);
     let tokens: Vec<&str> = spaced.split(|c| !is_token(c)).filter(|token| !token.is_empty()).collect();
-    let (mut rest, mut paths) = (tokens.as_slice(), Vec::new());
+    let mut rest = tokens.as_slice();
+    let mut paths = Vec::new();
     while let [first, others @ ..] = rest {
         match (*first, others.first()) {
             ("use", _) => rest = tree(others, module.to_vec(), &mut paths),
@@ -125,7 +126,8 @@ fn tree<'t>(mut tokens: &'t [&'t str], mut path: Module, paths: &mut Vec<Module>
 /// The sets of names that import each other, directly or through others.
 fn circles(graph: &Graph) -> BTreeSet<BTreeSet<&String>> {
     let reach = |from| {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![from];
         while let Some(name) = open.pop() {
             open.extend(graph.get::<String>(name).into_iter().flatten().filter(|next| seen.insert(*next)));
         }

@@ -48,7 +48,9 @@ fn fault(tree: &mut Command, args: &[String]) -> Option<String> {
 
 #[test]
 fn the_program_takes_each_command_line_of_the_users_pages() {
-    let (mut tree, mut findings, mut count) = (parser(), Vec::new(), 0);
+    let mut tree = parser();
+    let mut findings = Vec::new();
+    let mut count = 0;
     for page in sources().iter().filter(|page| page.name() == "README.md" || is_users_page(&page.name())) {
         for args in shell::calls(&page.text) {
             count += 1;
@@ -70,7 +72,9 @@ fn a_wrong_command_line_is_noticed() {
 
 /// What users may read of a source, in one line.
 fn text_for_users(source: &Source) -> String {
-    let (has_list, mut is_in_list, mut words) = (source.name() == CLI_REFERENCE, false, Vec::new());
+    let has_list = source.name() == CLI_REFERENCE;
+    let mut is_in_list = false;
+    let mut words = Vec::new();
     for (_, line) in source.production().filter(|(_, line)| !line.starts_with("//!")) {
         if has_list && line.starts_with("##") {
             is_in_list = line.to_lowercase().contains("spelling");

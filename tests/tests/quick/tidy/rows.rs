@@ -17,7 +17,9 @@ fn modules(program: &str) -> Vec<String> {
 }
 
 fn findings(table: &str, files: &[String]) -> Vec<String> {
-    let (mut paths, mut tests, mut findings) = (Vec::new(), Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut tests = Vec::new();
+    let mut findings = Vec::new();
     for row in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (left, right) = row.split_once(" ->").unwrap_or_else(|| panic!("a row without an arrow: {row}"));
         paths.extend(left.split_whitespace());

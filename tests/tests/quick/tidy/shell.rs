@@ -43,7 +43,9 @@ fn after_prompt(line: &str) -> Option<&str> {
 
 /// Reads commands up to the end of the line, or to a closing parenthesis.
 fn read(chars: &mut Chars<'_>, found: &mut Vec<Vec<String>>) {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut is_redirection = false;
     loop {
         let next = chars.next();
@@ -55,7 +57,10 @@ fn read(chars: &mut Chars<'_>, found: &mut Vec<Vec<String>>) {
                 read(chars, found);
                 word.get_or_insert_default().push_str(SUBSTITUTED);
             }
-            (None, Some('\'' | '"')) => (quote, word) = (next, word.or(Some(String::new()))),
+            (None, Some('\'' | '"')) => {
+                quote = next;
+                word = word.or(Some(String::new()));
+            }
             (None, Some('#')) if word.is_none() => *chars = "".chars(),
             (None, Some('(')) if words.is_empty() => read(chars, found),
             (None, Some('<' | '>')) => {

@@ -19,7 +19,8 @@ const CHANGED_BLOCKS: usize = 200;
 /// Kills the primary or moves its role, and waits until the other node serves.
 fn fail_over(cluster: &mut Cluster, kills: bool) -> Result<()> {
     cluster.wait_in_sync(SYNC_LIMIT)?;
-    let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+    let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+    let secondary = cluster.secondary()?;
     if !kills {
         let line = ["move", "vol0", "--to", &secondary];
         return wait_for("the move", SYNC_LIMIT, || cluster.cli("n3", &line)?.ok().map(drop));
@@ -36,7 +37,8 @@ fn fail_over(cluster: &mut Cluster, kills: bool) -> Result<()> {
 fn twenty_increments_with_a_failover_before_each_restore_byte_for_byte() {
     let options = ClusterOptions::sized(SIZE as u64).in_memory();
     with_backups("backup_chain", options, |cluster, top| {
-        let (dir, mut model) = (&top.join("vol0"), Model::blank("vol0", SIZE, 1));
+        let dir = &top.join("vol0");
+        let mut model = Model::blank("vol0", SIZE, 1);
         model.change(cluster, &[(0, 3 * MIB), (5 * MIB, MIB)], &[])?;
         let mut taken =
             vec![(json(command(cluster, "n3", dir, "backup vol0 --to DIR"))?, model.content.clone())];

@@ -10,11 +10,13 @@ const RESTORE: &str = "restore --from DIR --in-place";
 #[test]
 fn only_the_differences_are_written_and_the_former_content_stays() {
     with_backups("backup_in_place", ClusterOptions::sized(16 * MIB as u64).long_lease(), |cluster, top| {
-        let (dir, [mut db, mut wal]) = (&top.join("shop"), open_shop(cluster)?);
+        let dir = &top.join("shop");
+        let [mut db, mut wal] = open_shop(cluster)?;
         let must = |line: &str| json(command(cluster, "n2", dir, line));
         must("volume set vol0 --snapshot-space 8MiB")?;
         must("backup vol0,wal --to DIR")?;
-        let (old_db, old_wal) = (db.content.clone(), [wal.content.clone(), vec![0; MIB]].concat());
+        let old_db = db.content.clone();
+        let old_wal = [wal.content.clone(), vec![0; MIB]].concat();
         must("volume resize wal --size 2MiB")?;
         wal.content.resize(2 * MIB, 0);
         wal.change(cluster, &[(BLOCK, 512), (MIB - BLOCK, 2 * BLOCK)], &[(8 * BLOCK, BLOCK)])?;
@@ -32,7 +34,8 @@ fn only_the_differences_are_written_and_the_former_content_stays() {
                 &model.content,
             )?;
         }
-        let (now, next) = (must("volume show wal")?, must("backup vol0,wal --to DIR")?);
+        let now = must("volume show wal")?;
+        let next = must("backup vol0,wal --to DIR")?;
         ensure!(now["id"] == id && now["checksums"] == true && now["labels"]["app"] == "shop", "{now}");
         ensure!(next["volumes"][0]["changed_bytes"] == 0 && next["volumes"][0]["base"].is_string(), "{next}");
 
@@ -58,7 +61,8 @@ fn only_the_differences_are_written_and_the_former_content_stays() {
 #[test]
 fn a_damaged_backup_changes_nothing_and_a_killed_restore_is_repeated_or_given_up() {
     with_backups("backup_in_place_cut", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
-        let (dir, mut models) = (&top.join("shop"), open_shop(cluster)?);
+        let dir = &top.join("shop");
+        let mut models = open_shop(cluster)?;
         let first = json(command(cluster, "n1", dir, "backup vol0,wal --to DIR"))?;
         let old = models.each_ref().map(|model| model.content.clone());
         let mut change =

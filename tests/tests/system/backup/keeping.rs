@@ -19,10 +19,12 @@ fn ids(backups: &[Value]) -> Vec<&str> {
 #[test]
 fn only_an_operator_removes_the_backups_of_a_namesake_and_pinned_or_manual_ones() {
     with_backups("backup_keeping", ClusterOptions::sized(MIB as u64), |cluster, top| {
-        let (dir, mut model) = (&top.join("db"), Model::blank("db", MIB, 6));
+        let dir = &top.join("db");
+        let mut model = Model::blank("db", MIB, 6);
         let back_up = |flags: &str| json(command(cluster, "n1", dir, &format!("backup db --to DIR {flags}")));
         let check = |wanted: &[&Value]| -> Result<()> {
-            let (found, wanted) = (listed(dir)?, Vec::from_iter(wanted.iter().copied().cloned()));
+            let found = listed(dir)?;
+            let wanted = Vec::from_iter(wanted.iter().copied().cloned());
             ensure!(ids(&found) == ids(&wanted), "{found:?}");
             check_no_remains(dir)
         };

@@ -22,8 +22,10 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
     with_backups("backup_life", ClusterOptions::sized(4 * MIB as u64), |cluster, top| {
         cluster.create_volume("wal", MIB as u64, &["n2", "n1"])?;
         cluster.wait_volumes_in_sync("n1", &["wal"], SYNC_LIMIT)?;
-        let (mut db, mut wal) = (Model::blank("vol0", 4 * MIB, 2), Model::blank("wal", MIB, 3));
-        let (dir, other) = (&top.join("shop"), &top.join("other"));
+        let mut db = Model::blank("vol0", 4 * MIB, 2);
+        let mut wal = Model::blank("wal", MIB, 3);
+        let dir = &top.join("shop");
+        let other = &top.join("other");
         let mut taken = Vec::new();
         for round in 0..5 {
             match round {
@@ -106,7 +108,8 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
 /// Harms the increment of wal in the newest backup.
 fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -> Result<()> {
     let file = text(&newest["volumes"][1]["file"]);
-    let (path, whole) = (dir.join(file), fs::read(dir.join(file))?);
+    let path = dir.join(file);
+    let whole = fs::read(dir.join(file))?;
     let is_of_wal =
         |block: &[u8]| block != [0; BLOCK] && wal.content.chunks(BLOCK).any(|known| known == block);
     let data = whole.chunks(BLOCK).position(is_of_wal).context("the increment has no data")? * BLOCK;
@@ -129,7 +132,8 @@ fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -
     check("does not have its hash")?;
     let rest =
         json(command(cluster, "n1", dir, "restore --from DIR --volume wal --as rest --despite-damage"))?;
-    let (lost, mut left) = (&rest["volumes"][0]["lost"], wal.content.clone());
+    let lost = &rest["volumes"][0]["lost"];
+    let mut left = wal.content.clone();
     let at =
         left.chunks(BLOCK).position(|block| *block == whole[data..data + BLOCK]).context("no block")? * BLOCK;
     ensure!(*lost == serde_json::json!([{"offset": at, "bytes": BLOCK}]), "{rest}");
@@ -151,7 +155,8 @@ fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -
     fs::remove_file(&path)?;
     check("missing")?;
     let next = json(command(cluster, "n1", dir, BOTH))?;
-    let (db, log) = (&next["volumes"][0], &next["volumes"][1]);
+    let db = &next["volumes"][0];
+    let log = &next["volumes"][1];
     ensure!(
         db["base"].is_string() && log["base"].is_null() && text(&log["why"]).contains("missing"),
         "{next}"

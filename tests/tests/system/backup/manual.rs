@@ -39,7 +39,8 @@ fn the_commands_of_the_guide_and_of_the_timer_work() {
         let manifest = top.join("db/manifest.json");
         let mut aged: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
         aged["images"][0]["time"] = (aged["images"][0]["time"].as_u64().context("no time")? - 86_400).into();
-        (aged["format"], aged["sum"]) = (1.into(), Value::Null);
+        aged["format"] = 1.into();
+        aged["sum"] = Value::Null;
         fs::remove_file(top.join("db/manifest-copy.json"))?;
         fs::write(&manifest, aged.to_string())?;
         let yesterday = model.content.clone();

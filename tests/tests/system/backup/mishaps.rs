@@ -21,7 +21,8 @@ const BACKUP: &str = "backup vol0 --to DIR";
 #[test]
 fn a_run_that_is_cut_short_leaves_the_chain_whole() {
     with_backups("backup_mishaps", ClusterOptions::sized(8 * MIB as u64), |cluster, top| {
-        let (dir, mut model) = (&top.join("vol0"), Model::blank("vol0", 8 * MIB, 4));
+        let dir = &top.join("vol0");
+        let mut model = Model::blank("vol0", 8 * MIB, 4);
         refused(
             &finish(command(cluster, "n1", &dir.join("below"), BACKUP))?,
             &["directory above it is missing"],
@@ -50,7 +51,8 @@ fn a_run_that_is_cut_short_leaves_the_chain_whole() {
         // The next run removes the remains. Its primary dies, and the same timer fires on another node.
         let timed = format!("{BACKUP} --every 1d");
         let held = Held::before_copying(command(cluster, "n3", dir, &timed), top)?;
-        let (content, secondary) = (model.content.clone(), cluster.secondary()?);
+        let content = model.content.clone();
+        let secondary = cluster.secondary()?;
         let mut second =
             Proc::spawn("second", &mut command(cluster, &secondary, dir, &timed)?, &top.join("log"))?;
         wait_until("the second run to wait", SYNC_LIMIT, || second.output().contains("waiting for another"))?;

@@ -131,8 +131,8 @@ fn listed(dir: &Path) -> Result<Vec<Value>> {
 
 /// Fails unless the directory holds the files that its backups need, and no others.
 fn check_no_remains(dir: &Path) -> Result<()> {
-    let (backups, manifest) =
-        (listed(dir)?, serde_json::from_slice::<Value>(&fs::read(dir.join("manifest.json"))?)?);
+    let backups = listed(dir)?;
+    let manifest = serde_json::from_slice::<Value>(&fs::read(dir.join("manifest.json"))?)?;
     let files = backups.iter().flat_map(|backup| items(&backup["volumes"])).map(|image| text(&image["file"]));
     let mut needed = BTreeSet::from_iter(files);
     for image in items(&manifest["images"]).iter().rev() {
@@ -203,8 +203,8 @@ fn open_shop(cluster: &Cluster) -> Result<[Model; 2]> {
 
 /// Creates or updates the service shop.
 fn describe_shop(cluster: &Cluster, verb: &str, volumes: &[&str]) -> Result<()> {
-    let (file, volumes) =
-        (cluster.dir().join("shop.toml"), volumes.iter().map(|name| format!("{{ name = '{name}' }},")));
+    let file = cluster.dir().join("shop.toml");
+    let volumes = volumes.iter().map(|name| format!("{{ name = '{name}' }},"));
     fs::write(
         &file,
         format!("volumes = [{}]\nmap = false\nstart = 'exec:true'\n", String::from_iter(volumes)),
@@ -251,7 +251,8 @@ impl Held {
 
     /// Before the qemu-nbd with this number starts.
     fn before_file(number: usize, command: Result<Command>, top: &Path) -> Result<Self> {
-        let (mut command, program) = (command?, "qemu-nbd");
+        let mut command = command?;
+        let program = "qemu-nbd";
         let script =
             format!(r#"echo >>"$0.runs"; [ $(wc -l <"$0.runs") -lt {number} ] || hold; exec qemu-nbd "$@""#);
         // Beside `top`, because a directory in PATH can have no colon.

@@ -11,7 +11,8 @@ const RARELY: &str = "--every 366d";
 #[test]
 fn a_plan_outlives_the_node_that_runs_it_and_prunes_only_its_own_backups() {
     with_backups("backup_plan", ClusterOptions::sized(MIB as u64), |cluster, top| {
-        let (dir, mut model) = (&top.join("db"), Model::blank("vol0", MIB, 1));
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
         let manual = json(command(cluster, "n1", dir, "backup vol0 --to DIR"))?;
         model.change(cluster, &[(0, MIB)], &[])?;
         let made = json(command(cluster, "n3", dir, "backup plan vol0 --to DIR --keep 2x2s --rate 300KB"))?;
@@ -54,7 +55,8 @@ fn a_plan_outlives_the_node_that_runs_it_and_prunes_only_its_own_backups() {
 #[test]
 fn health_tells_of_a_target_that_rots_is_emptied_or_is_not_mounted() {
     with_backups("backup_plan_health", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
-        let (dir, mut model) = (&top.join("db"), Model::blank("vol0", MIB, 1));
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
         let must = |line: &str| json(command(cluster, "n1", dir, line));
         model.change(cluster, &[(0, MIB / 4)], &[])?;
         ensure!(
@@ -65,7 +67,8 @@ fn health_tells_of_a_target_that_rots_is_emptied_or_is_not_mounted() {
         let plan = format!("backup plan vol0 --to DIR {RARELY} --check-every 2s");
         must(&plan)?;
         findings(cluster, &[])?;
-        let (first, why) = (listed(dir)?.remove(0), must("why vol0")?);
+        let first = listed(dir)?.remove(0);
+        let why = must("why vol0")?;
         let point = &why["recovery"]["data_ruined"]["point"];
         ensure!(point["time"] == first["time"] && point["proven_age_s"].is_u64(), "{why}");
 
@@ -108,7 +111,8 @@ fn health_tells_of_a_target_that_rots_is_emptied_or_is_not_mounted() {
 #[test]
 fn each_directory_of_a_timer_has_its_own_record() {
     with_backups("backup_targets", ClusterOptions::sized(MIB as u64), |cluster, top| {
-        let (far, mut model) = (&top.join("far"), Model::blank("vol0", MIB, 1));
+        let far = &top.join("far");
+        let mut model = Model::blank("vol0", MIB, 1);
         let timer = |node| finish(command(cluster, node, far, "backup vol0 --to DIR --every 1d"));
         model.change(cluster, &[(0, MIB / 4)], &[])?;
         ["n1", "n2"].into_iter().try_for_each(|node| timer(node)?.ok().map(drop))?;
@@ -119,7 +123,8 @@ fn each_directory_of_a_timer_has_its_own_record() {
         timer("n1")?.ok()?;
         findings(cluster, &[])?;
 
-        let (file, hidden) = (top.join("near").join(file_of(&near)), top.join("hidden"));
+        let file = top.join("near").join(file_of(&near));
+        let hidden = top.join("hidden");
         let in_near = |line| command(cluster, "n1", &top.join("near"), line);
         for restores in [false, true] {
             fs::rename(&file, &hidden)?;
@@ -154,14 +159,17 @@ fn each_directory_of_a_timer_has_its_own_record() {
 #[test]
 fn an_operator_who_is_not_root_backs_up_and_restores_on_a_node_that_is_not_primary() {
     with_hosts("backup_operator", ClusterOptions::sized(4 * MIB as u64).long_lease(), |hosts| {
-        let (dir, node) = (hosts.cluster.dir().to_owned(), hosts.cluster.secondary()?);
-        let (entry, mut model) = (hosts.cluster.node(&node)?, Model::blank("vol0", 4 * MIB, 1));
+        let dir = hosts.cluster.dir().to_owned();
+        let node = hosts.cluster.secondary()?;
+        let entry = hosts.cluster.node(&node)?;
+        let mut model = Model::blank("vol0", 4 * MIB, 1);
         model.change(hosts.cluster, &[(0, 4 * MIB)], &[])?;
         fs::write(&entry.config, fs::read_to_string(&entry.config)? + "[admin]\ngroup = 'daemon'\n")?;
         hosts.cluster.cli(&node, &["config", "reload"])?.ok()?;
         // Others may be unable to reach the build.
         fs::copy(blkrepl()?, dir.join("blkrepl"))?;
-        let (dir, admin) = (dir.display(), entry.admin.display());
+        let dir = dir.display();
+        let admin = entry.admin.display();
         let operator = format!(
             "cd {dir}/own && setpriv --reuid=54321 --regid=1 --clear-groups ../blkrepl --admin {admin}"
         );

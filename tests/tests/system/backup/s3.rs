@@ -13,7 +13,8 @@ fn the_encrypted_copy_restores_and_outlives_a_ruined_original() {
         return skipped(NAME, &reason);
     }
     with_backups(NAME, ClusterOptions::sized(MIB as u64), |cluster, top| {
-        let ([port], mut server) = (free_ports::<1>()?, Command::new("moto_server"));
+        let [port] = free_ports::<1>()?;
+        let mut server = Command::new("moto_server");
         let _server =
             Proc::spawn("moto", server.args(["-H", "127.0.0.1", "-p", &port.to_string()]), &top.join("log"))?;
         wait_for("the S3 server", SYNC_LIMIT, || Ok(std::net::TcpStream::connect(("127.0.0.1", port))?))?;
@@ -29,7 +30,8 @@ fn the_encrypted_copy_restores_and_outlives_a_ruined_original() {
         script(set_up)?.ok()?;
 
         cluster.must(&format!("volume create db --size {MIB}"))?;
-        let (dir, mut model) = (&top.join("db"), Model::blank("db", MIB, 1));
+        let dir = &top.join("db");
+        let mut model = Model::blank("db", MIB, 1);
         for flags in ["", " --full --keep 1x1s", ""] {
             model.change(cluster, &[(0, 4 * BLOCK)], &[])?;
             json(command(cluster, "n1", dir, &format!("backup db --to DIR{flags}")))?;

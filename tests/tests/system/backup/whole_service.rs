@@ -41,7 +41,8 @@ fn half_a_service_is_a_finding_and_protection_follows_the_service() {
 #[test]
 fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
     with_backups("backup_lost", ClusterOptions::sized(MIB as u64), |cluster, top| {
-        let (dir, models) = (&top.join("shop"), open_shop(cluster)?);
+        let dir = &top.join("shop");
+        let models = open_shop(cluster)?;
         let must = |line: &str| json(command(cluster, "n1", dir, line));
         let script = |script: &str| Ok::<_, anyhow::Error>(shell(cluster, "n1", top, script)?.ok()?.stdout);
         let check = || models.iter().try_for_each(|model| check_volume(cluster, model.name, &model.content));

@@ -17,7 +17,8 @@ pub(super) fn has_checksums(cluster: &Cluster, volume: &str) -> Result<bool> {
 fn a_new_volume_has_checksums_and_a_choice_against_them_outlasts_export_and_backup() {
     let options = ClusterOptions { neighbours: false, ..ClusterOptions::sized(4 << 20).long_lease() };
     with_cluster("checksums_default", options, |cluster| {
-        let (must, dir) = (|line: &str| run(cluster, "n1", line, 0), cluster.dir().display());
+        let must = |line: &str| run(cluster, "n1", line, 0);
+        let dir = cluster.dir().display();
         must("volume create usual --size 4MiB")?;
         must("volume create bare --size 4MiB --checksums off")?;
         must("volume create bare --size 4MiB --if-missing")?;

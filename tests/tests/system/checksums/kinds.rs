@@ -44,7 +44,8 @@ fn check_healed(cluster: &Cluster, offset: u64, stale: &[u8], right: &[u8]) -> R
 #[test]
 fn a_volume_of_the_third_release_stays_covered_while_its_crcs_become_hashes() {
     with_released(Release::THIRD, "checksums_kinds", |cluster, _| {
-        let (far, noise) = (8 << 20, vec![0x5a; pages(0).len()]);
+        let far = 8 << 20;
+        let noise = vec![0x5a; pages(0).len()];
         turn_on(cluster)?;
         let covered = cluster.must("volume verify vol0 --status")?["version"].clone();
         [0, far].into_iter().try_for_each(|offset| write(cluster, offset, &pages(1)))?;

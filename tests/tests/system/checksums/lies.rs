@@ -40,7 +40,9 @@ fn kill_and_return(cluster: &mut Cluster, node: &str, load: &Running<'_>) -> Res
 
 fn round(cluster: &mut Cluster, verifier: &mut Verifier, devices: &[Device], number: u64) -> Result<()> {
     let side = usize::from((number + number / 4) % 2 == 1);
-    let (liar, honest, span) = (NODES[side], NODES[1 - side], verifier.len());
+    let liar = NODES[side];
+    let honest = NODES[1 - side];
+    let span = verifier.len();
     let load = verifier.start();
     make_primary(cluster, if number % 4 < 2 { liar } else { honest })?;
     falsify(devices[side].disk(), &load, span)?;
@@ -85,7 +87,8 @@ fn a_thousand_falsified_writes_reach_no_client() -> Result<()> {
             round(cluster, &mut verifier, &devices, number)?;
         }
         for (node, device) in NODES.iter().zip(&devices) {
-            let (lies, sums) = (device.disk().counts().falsified, sums(cluster, node)?);
+            let lies = device.disk().counts().falsified;
+            let sums = sums(cluster, node)?;
             ensure!(sums["healed_blocks"].as_u64() > Some(0) && sums["bad_blocks"] == 0, "{node} has {sums}");
             measured(
                 NAME,

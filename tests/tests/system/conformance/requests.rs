@@ -90,7 +90,8 @@ fn any_alignment_works(target: &Target<'_>) -> Result<()> {
         let data = pattern(at ^ len, len);
         session.write(base + at, &data)?;
         model[at as usize..(at + len) as usize].copy_from_slice(&data);
-        let (from, span) = (at / 2, (64 * KIB - at / 2).min(len + at));
+        let from = at / 2;
+        let span = (64 * KIB - at / 2).min(len + at);
         let expected = &model[from as usize..(from + span) as usize];
         ensure!(session.read(base + from, span)? == expected, "{span} bytes at {from}");
     }
@@ -131,7 +132,8 @@ fn a_flush_takes_no_range(target: &Target<'_>) -> Result<()> {
 }
 
 fn a_flush_holds_for_all_connections(target: &Target<'_>) -> Result<()> {
-    let (mut one, mut other) = (target.session()?, target.session()?);
+    let mut one = target.session()?;
+    let mut other = target.session()?;
     let data = pattern(9, 16 * KIB);
     one.write(3 * MIB, &data)?;
     other.done(Request::new(NBD_CMD_FLUSH, 0, 0, 0))?;
@@ -382,7 +384,8 @@ fn send_mixed(session: &mut Session, count: u64) -> Result<BTreeMap<u64, Due>> {
     for n in (0..count).step_by(6) {
         session.write(n * 4096, &pattern(n, 4096))?;
     }
-    let (mut bytes, mut due) = (Vec::new(), BTreeMap::new());
+    let mut bytes = Vec::new();
+    let mut due = BTreeMap::new();
     for (n, (request, expected)) in (0..).zip(mixed(session.form(), count)) {
         bytes.extend(session.note(&request.named(n)));
         due.insert(n, expected);
@@ -476,7 +479,8 @@ fn dont_fragment_brings_one_piece(target: &Target<'_>) -> Result<()> {
 
 /// States of one context, a byte range each, from a status that is asked for until the range is described.
 fn described(session: &mut Session, context: u32, offset: u64, len: u64) -> Result<Vec<(u64, u64, u64)>> {
-    let (mut at, mut all) = (offset, Vec::new());
+    let mut at = offset;
+    let mut all = Vec::new();
     while at < offset + len {
         let reply = session.done(Request::new(NBD_CMD_BLOCK_STATUS, 0, at, offset + len - at))?;
         ensure!(reply.status.len() == 2, "{} contexts answered", reply.status.len());

@@ -79,7 +79,8 @@ impl Libvirt {
         if self.daemon.is_some() {
             return Ok(());
         }
-        let (home, host) = (home(&self.dir, self.node), host_of(self.node));
+        let home = home(&self.dir, self.node);
+        let host = host_of(self.node);
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "sh", "-c", include_str!("libvirtd.sh"), "libvirtd.sh"]);
         command.arg(&home).arg(host.to_string()).arg(hosts.run_dir(self.node)).arg(DRIVER);

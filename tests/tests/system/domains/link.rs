@@ -23,10 +23,12 @@ impl Link {
     /// Has NODE.link in `dir` lead to that host's libvirtd.
     pub(crate) fn listen(&self, dir: &Path, node: &str) -> Result<()> {
         let listener = UnixListener::bind(dir.join(format!("{node}.link")))?;
-        let (link, socket) = (self.clone(), libvirt::socket(dir, node));
+        let link = self.clone();
+        let socket = libvirt::socket(dir, node);
         std::thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
-                let (link, socket) = (link.clone(), socket.clone());
+                let link = link.clone();
+                let socket = socket.clone();
                 std::thread::spawn(move || link.pass(client, UnixStream::connect(socket)?));
             }
         });
@@ -41,7 +43,8 @@ impl Link {
     }
 
     fn pass(&self, mut client: UnixStream, mut server: UnixStream) -> Result<()> {
-        let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+        let mut from = client.try_clone()?;
+        let mut to = server.try_clone()?;
         std::thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
         let mut header = [[0; 4]; 4];
         while server.read_exact(header.as_flattened_mut()).is_ok() {

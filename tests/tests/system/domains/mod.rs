@@ -53,15 +53,18 @@ struct Seen {
 fn watch(dir: &Path, body: impl FnOnce() -> Result<()>) -> Result<Seen> {
     let mut seen = Seen::default();
     std::thread::scope(|scope| {
-        let ((_going, over), seen) = (mpsc::channel::<()>(), &mut seen);
+        let (_going, over) = mpsc::channel::<()>();
+        let seen = &mut seen;
         scope.spawn(move || {
-            let (mut len, mut since) = (0, Instant::now());
+            let mut len = 0;
+            let mut since = Instant::now();
             while over.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout) {
                 seen.two_qemus |= ["n1", "n2", "n1"].iter().all(|node| qemu(dir, node).is_some());
                 seen.longest_silence = seen.longest_silence.max(since.elapsed());
                 let now = dir.join("serial").metadata().map_or(0, |file| file.len());
                 if now != len {
-                    (len, since) = (now, Instant::now());
+                    len = now;
+                    since = Instant::now();
                 }
             }
         });
@@ -99,8 +102,10 @@ impl Rig<'_, '_> {
 
     /// The guest boots anew after the fault, never beside its old self, and stays where it is after the repair.
     fn suffer(&mut self, fault: Fault) -> Result<()> {
-        let (node, other) = (self.active.node, self.standby.node);
-        let (boots, before) = (self.wait_guest()?, self.hosts.show("vm")?);
+        let node = self.active.node;
+        let other = self.standby.node;
+        let boots = self.wait_guest()?;
+        let before = self.hosts.show("vm")?;
         let seen = watch(&self.dir.clone(), || {
             match fault {
                 Fault::KilledQemu => self.active.kill_qemu()?,
@@ -159,7 +164,8 @@ impl Rig<'_, '_> {
     }
 
     fn migrate_to_nobody(&mut self) -> Result<()> {
-        let (link, away) = (self.dir.join(format!("{}.link", self.standby.node)), self.dir.join("away"));
+        let link = self.dir.join(format!("{}.link", self.standby.node));
+        let away = self.dir.join("away");
         std::fs::rename(&link, &away)?;
         let moved = self.hosts.service(&format!("move vm --to {}", self.standby.node))?;
         proc::refused(&moved, &["no live migration", ".link"])?;
@@ -199,8 +205,10 @@ impl Rig<'_, '_> {
 
 /// Starts the guest on n1, runs `body`, stops the guest, and verifies its disk.
 fn run(hosts: &mut Hosts<'_>, body: impl FnOnce(&mut Rig<'_, '_>) -> Result<()>) -> Result<()> {
-    let (dir, link) = (hosts.cluster.dir().to_owned(), Link::default());
-    let (active, standby) = (Libvirt::install(hosts, "n1")?, Libvirt::install(hosts, "n2")?);
+    let dir = hosts.cluster.dir().to_owned();
+    let link = Link::default();
+    let active = Libvirt::install(hosts, "n1")?;
+    let standby = Libvirt::install(hosts, "n2")?;
     ["n1", "n2"].iter().try_for_each(|node| link.listen(&dir, node))?;
     hosts.cluster.wait_in_sync(SERVICE_LIMIT)?;
     guest::install(hosts.cluster)?;

@@ -34,7 +34,8 @@ fn points(
 
 /// Checks all snapshots of a group, and deletes those that refused commands have left.
 fn check_snapshots(operator: &mut Operator<'_>, site: Site, group: &Group) -> Result<()> {
-    let (world, listed) = (operator.world, points(operator, site, group)?);
+    let world = operator.world;
+    let listed = points(operator, site, group)?;
     let mut kept = if site == Site::Near { locked(&group.snapshots).clone() } else { Vec::new() };
     let mut staying = listed.len();
     for (id, (point, places)) in &listed {
@@ -77,7 +78,8 @@ fn check_snapshots(operator: &mut Operator<'_>, site: Site, group: &Group) -> Re
 fn check_backups(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let listed = operator.must(Site::Near, &format!("backup list {}", world.path(BACKUPS).display()))?;
-    let (backups, last) = (items(&listed["backups"]), locked(&world.backup).clone());
+    let backups = items(&listed["backups"]);
+    let last = locked(&world.backup).clone();
     ensure!(backups.iter().any(|backup| backup["id"].as_str() == last.as_deref()), "backup {last:?} is gone");
     backups.iter().try_for_each(|backup| check_backup(world, backup, world.shop.since_audit()))
 }
@@ -107,7 +109,8 @@ fn check_scrubs(operator: &mut Operator<'_>, site: Site) -> Result<()> {
 /// Returns all that is wrong. The clients are stopped meanwhile, and stay so.
 pub(super) fn findings(world: &World) -> Result<Vec<anyhow::Error>> {
     let operator = &mut Operator::new(world, "audit", operator::Trouble::Anything, 0);
-    let (began, mut results) = (world.groups().map(Group::now), Vec::new());
+    let began = world.groups().map(Group::now);
+    let mut results = Vec::new();
     if world.switches.is_on("snapshots") {
         results.extend(world.groups().map(|group| check_snapshots(operator, Site::Near, group)));
         results.push(check_backups(operator));

@@ -32,7 +32,8 @@ pub(super) fn found(world: &World) -> Result<()> {
             operator.must(Site::Near, &format!("volume set {name} --snapshot-space {SNAPSHOT_SPACE}"))?;
         }
     }
-    let (volumes, keys) = (VOLUMES.join(" --volume "), world.path(CLIENT));
+    let volumes = VOLUMES.join(" --volume ");
+    let keys = world.path(CLIENT);
     operator.must(Site::Near, &format!("client add {CLIENT} --volume {volumes} --dir {}", keys.display()))?;
     world.groups().iter().try_for_each(|group| world.resume(Site::Near, group))?;
     if world.switches.is_on("mirror") {

@@ -56,7 +56,8 @@ fn asks_for_restart(finding: &Value) -> bool {
 
 /// Does what a finding says: restarts the node if it says so, or else types its command of that `number`.
 fn follow(world: &World, site: Site, status: &Status, finding: &Value, number: usize) -> Result<()> {
-    let (kind, advice) = (text(&finding["kind"]), text(&finding["advice"]));
+    let kind = text(&finding["kind"]);
+    let advice = text(&finding["advice"]);
     let mut operator = Operator::new(world, "advice", Trouble::Anything, number as u64);
     world.story.tell(&format!("follows the advice on {kind}: {} -> {advice}", text(&finding["text"])));
     world.story.count(Counted::Advice, kind);
@@ -90,7 +91,8 @@ pub(super) fn revive_replicas(world: &World) -> Result<()> {
 
 /// Waits until both sites are healthy. Returns whether that took an operator.
 pub(super) fn heal(world: &World) -> Result<bool> {
-    let (begun, mut followed) = (Instant::now(), BTreeMap::<String, usize>::new());
+    let begun = Instant::now();
+    let mut followed = BTreeMap::<String, usize>::new();
     let mut last_advice: Option<Instant> = None;
     for site in world.sites().iter().copied() {
         world.wait(&format!("health at the site {site:?}"), || {
@@ -112,7 +114,8 @@ pub(super) fn heal(world: &World) -> Result<bool> {
                 if let Err(error) = follow(world, site, &status, finding, *number) {
                     return Ok(Err(error));
                 }
-                (*number, last_advice) = (*number + 1, Some(Instant::now()));
+                *number += 1;
+                last_advice = Some(Instant::now());
             }
             let open = Vec::from_iter(findings(&status).map(|finding| text(&finding["text"])));
             ensure!(open.is_empty(), "{}", open.join("; "));

@@ -114,7 +114,8 @@ pub(super) fn check_against_restart(world: &World, machine: &Machine) -> Result<
     world.wait("the new process", || machine.status())?;
     healing::heal(world)?;
     let (new_open, new_memory) = usage(machine)?;
-    let (name, [old, new]) = (&machine.name, [&old_open, &new_open].map(Vec::len));
+    let name = &machine.name;
+    let [old, new] = [&old_open, &new_open].map(Vec::len);
     let figures = format!(
         "{name} had {old} descriptors and {old_memory} bytes, and after a restart {new} and {new_memory}"
     );

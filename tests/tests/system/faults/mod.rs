@@ -131,7 +131,8 @@ impl Run<'_> {
 
     /// Some rounds, and then an audit.
     fn stretch(&mut self, shared: &mut Verifier) -> Result<()> {
-        let (world, load) = (self.world, shared.start());
+        let world = self.world;
+        let load = shared.start();
         for _ in 0..ROUNDS_PER_AUDIT {
             let round = self.planner.next();
             self.number += 1;
@@ -156,11 +157,12 @@ impl Run<'_> {
 
     /// Says what has happened, and fails if the test has not done what it claims.
     fn report(&self) -> Result<()> {
-        let (story, disks) =
-            (&self.world.story, self.world.machines.iter().map(|machine| machine.pool.disk()));
-        let (lost, seconds): (u64, _) =
-            (disks.map(|disk| disk.counts().lost).sum(), self.begun.elapsed().as_secs());
-        let (rounds, damaged) = (self.number, self.rounds.damage.total());
+        let story = &self.world.story;
+        let disks = self.world.machines.iter().map(|machine| machine.pool.disk());
+        let lost: u64 = disks.map(|disk| disk.counts().lost).sum();
+        let seconds = self.begun.elapsed().as_secs();
+        let rounds = self.number;
+        let damaged = self.rounds.damage.total();
         let damage =
             format!("power cuts have lost {lost} sectors; the nodes have found {damaged} rotten blocks");
         measured(NAME, &format!("seed {}: {rounds} rounds in {seconds} s; {damage}", depth::seed()));
@@ -168,7 +170,8 @@ impl Run<'_> {
             let counts = story.counts(what);
             measured(NAME, &format!("{} {what:?}: {counts:?}", counts.values().sum::<u64>()));
         }
-        let (typed, struck) = (story.counts(Counted::Commands), story.counts(Counted::Faults));
+        let typed = story.counts(Counted::Commands);
+        let struck = story.counts(Counted::Faults);
         ensure!(damaged > 0 || !struck.contains_key("rot"), "no node has noticed the rot");
         if self.planner.has_been_through() && self.planner.has_all_plays() {
             let missing =
@@ -183,7 +186,8 @@ impl Run<'_> {
 fn nothing_is_lost_with_everything_on() {
     with_world(NAME, &std::env::var("BLKREPL_SWITCHES").unwrap_or_default(), |world| {
         founding::found(world)?;
-        let (planner, time) = (Planner::new(depth::seed(), &world.switches), depth::fault_time());
+        let planner = Planner::new(depth::seed(), &world.switches);
+        let time = depth::fault_time();
         let mut run =
             Run { world, planner, rounds: Rounds::default(), number: 0, begun: Instant::now(), time };
         let mut shared = shared_load(world);

@@ -123,8 +123,8 @@ impl<'a> Operator<'a> {
         let words = Vec::from_iter(line.split_whitespace().chain((command != "export").then_some("--json")));
         let shown = words.iter().filter(|word| word.len() < 100).copied().collect::<Vec<_>>().join(" ");
         world.story.tell(&format!("  {} on {}: {shown}", self.name, machine.name));
-        let (interrupts, mut signal) =
-            (&world.weather.interrupts, Some(self.pick(&[Signal::INT, Signal::KILL])));
+        let interrupts = &world.weather.interrupts;
+        let mut signal = Some(self.pick(&[Signal::INT, Signal::KILL]));
         let before = interrupts.load(Ordering::SeqCst);
         world.weather.commands.fetch_add(1, Ordering::SeqCst);
         let interrupt = || signal.take_if(|_| interrupts.load(Ordering::SeqCst) != before);
@@ -275,7 +275,8 @@ impl<'a> Operator<'a> {
         site: Site,
         mut next: impl FnMut(&Status) -> Option<Order<'a>>,
     ) -> Result<()> {
-        let (world, end) = (self.world, Instant::now() + LIMIT);
+        let world = self.world;
+        let end = Instant::now() + LIMIT;
         while let Some(Order { on, line }) = next(&world.wait("a leader", || world.status(site))?) {
             ensure!(Instant::now() < end, "`{line}` is still due after {LIMIT:?}");
             let machine = on.unwrap_or_else(|| self.any(site));
@@ -318,7 +319,8 @@ impl<'a> Operator<'a> {
 
     /// Deletes these volumes if they exist.
     pub(crate) fn discard(&mut self, site: Site, volumes: &[&str]) -> Result<()> {
-        let (world, end) = (self.world, Instant::now() + LIMIT);
+        let world = self.world;
+        let end = Instant::now() + LIMIT;
         loop {
             let status = world.wait("a leader", || world.status(site))?;
             let Some(volume) = status.volumes.iter().find(|volume| volumes.contains(&&*volume.name)) else {

@@ -114,7 +114,8 @@ impl<T> Deck<T> {
         let fitting = Vec::from_iter((0..self.left.len()).filter(|at| fits(self.left[*at])));
         let card = self.left.swap_remove(*pick(random, &fitting)?);
         if self.left.is_empty() {
-            (self.left, self.has_been_through) = (self.all.clone(), true);
+            self.left = self.all.clone();
+            self.has_been_through = true;
         }
         Some(card)
     }
@@ -188,7 +189,8 @@ impl Planner {
 #[test]
 fn each_play_and_fault_has_its_turn_soon_and_a_disk_fault_meets_no_other_machines_fault() -> Result<()> {
     for seed in 0..200 {
-        let (mut planner, mut names) = (Planner::new(seed, &super::switches("+faults")?), BTreeSet::new());
+        let mut planner = Planner::new(seed, &super::switches("+faults")?);
+        let mut names = BTreeSet::new();
         for number in 1.. {
             ensure!(number < 100, "seed {seed} takes too long");
             let round = planner.next();

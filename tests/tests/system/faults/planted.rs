@@ -35,7 +35,8 @@ fn plant_in_volume(world: &World, name: &str) -> Result<()> {
 /// Changes one byte in each replica's copy of a chunk that only the snapshot space still has.
 fn plant_in_snapshot(world: &World) -> Result<()> {
     let name = locked(&world.home.snapshots)[0].name.clone();
-    let ((_, old), (_, now)) = (client(world, &format!("home@{name}"))?, client(world, "home")?);
+    let (_, old) = client(world, &format!("home@{name}"))?;
+    let (_, now) = client(world, "home")?;
     let mut chunks = old.chunks(CHUNK).zip(now.chunks(CHUNK));
     let (kept, _) =
         chunks.find(|(old, now)| old != now && old.iter().any(|byte| *byte != 0)).context("no copy")?;

@@ -50,7 +50,8 @@ fn storm(world: &World, round: &Round) -> Result<()> {
         _ => Trouble::Nothing,
     };
     let roles_change = round.plays.iter().any(|(play, _)| play.changes == Changes::Roles);
-    let (playing, commands) = (&AtomicUsize::new(round.plays.len()), &world.weather.commands);
+    let playing = &AtomicUsize::new(round.plays.len());
+    let commands = &world.weather.commands;
     commands.store(0, Ordering::SeqCst);
     let strikes =
         Vec::from_iter(round.faults.iter().map(|planned| (planned, victims(world, round, planned))));
@@ -85,7 +86,8 @@ fn storm(world: &World, round: &Round) -> Result<()> {
 
 /// Watches the clients until the storm is over. A play may wait for something that needs an operator.
 fn attend(world: &World, is_over: impl Fn() -> bool) -> Result<()> {
-    let (mut calm_since, mut busy_at) = (Instant::now(), [Instant::now(); 2]);
+    let mut calm_since = Instant::now();
+    let mut busy_at = [Instant::now(); 2];
     while !is_over() {
         world.go_on()?;
         for (group, busy_at) in world.groups().into_iter().zip(&mut busy_at) {

@@ -41,7 +41,8 @@ impl Draw {
             (first..first + count).map(|at| format!("n{}", at % data_nodes + 1)).collect()
         };
         let volumes = (0..=random.below(2)).map(|_| some(random)).collect();
-        let (hosts, services) = (some(random), random.below(3));
+        let hosts = some(random);
+        let services = random.below(3);
         let barred = (services > 0 && hosts.len() > 1 && random.chance(1, 3)).then(|| hosts[0].clone());
         let drained = random.chance(1, 3).then(|| format!("n{}", 1 + random.below(data_nodes)));
         Self { data_nodes, witness: random.chance(2, 3), volumes, hosts, services, barred, drained }
@@ -62,8 +63,8 @@ impl Draw {
             fs::write(cluster.dir().join(format!("s0.{node}")), "")?;
         }
         for number in 0..self.services {
-            let (name, volume) =
-                (format!("s{number}"), if number == 0 { "volume = 'v0'\nmap = false" } else { "" });
+            let name = format!("s{number}");
+            let volume = if number == 0 { "volume = 'v0'\nmap = false" } else { "" };
             let start = format!("['exec:test ! -e $DIR/{name}.$BLKREPL_NODE', 'daemon:exec sleep 900']");
             create_service(cluster, &name, &format!("restarts = 0\nstart = {start}\n{volume}"))?;
             // The move waits until the host offers to run services. The service starts on the last of them.

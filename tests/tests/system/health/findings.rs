@@ -79,7 +79,8 @@ fn views(cluster: &Cluster, address: &str, expected: &[Expected], are_shown: boo
             ask(cluster, "n2", "check --timeout 4")?.stdout,
             serde_json::from_str::<Value>(&http(address, "GET /page/now")?.1)?["findings"].to_string(),
         ];
-        let (health, doctor) = (json(cluster, "n2", "health")?, json(cluster, "n2", "doctor")?);
+        let health = json(cluster, "n2", "health")?;
+        let doctor = json(cluster, "n2", "doctor")?;
         for (kind, subject, words, _) in expected {
             for summary in &summaries {
                 ensure!(summary.contains(words) == are_shown, "'{words}' in {summary}");
@@ -186,7 +187,8 @@ fn findings_begin_and_end_in_every_view_and_in_one_notification_each() {
         return skipped(name, reason);
     }
     let body = |cluster: &mut Cluster| {
-        let (address, config) = (format!("127.0.0.1:{}", free_ports::<1>()?[0]), cluster.node("n2")?.config);
+        let address = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
+        let config = cluster.node("n2")?.config;
         let listen = format!("[listen]\nhttp = \"{address}\"");
         fs::write(&config, fs::read_to_string(&config)?.replace("[listen]", &listen))?;
         cluster.start_all()?;

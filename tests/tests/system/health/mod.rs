@@ -38,9 +38,10 @@ fn prepare(data_nodes: u64, witness: bool, hosts: &[String], lease_ms: u64) -> R
         let config = cluster.node(host)?.config;
         let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n";
         fs::write(&config, fs::read_to_string(&config)? + section)?;
-        let (run, wrapper) =
-            (cluster.dir().join(format!("{host}.run")), cluster.dir().join(format!("{host}.sh")));
-        let (run, program) = (run.display(), blkrepl()?.display());
+        let run = cluster.dir().join(format!("{host}.run"));
+        let wrapper = cluster.dir().join(format!("{host}.sh"));
+        let run = run.display();
+        let program = blkrepl()?.display();
         let script = format!(
             "#!/bin/sh\n[ \"$1\" = serve ] || exec '{program}' \"$@\"\nmkdir -p /run/blkrepl '{run}'\n\
              exec unshare --mount sh -c 'mount --bind \"$0\" /run/blkrepl && exec \"$@\"' '{run}' '{program}' \"$@\"\n"

@@ -30,8 +30,11 @@ fn run(script: &str, check: fn(&Path) -> Result<()>) -> Result<()> {
         skipped("hypervisors", &reason);
         return Ok(());
     }
-    let (scratch, bridge, mut bash) = (scratch_dir()?, Bridge::new(3)?, Command::new("bash"));
-    let (dir, mut hosts) = (scratch.path(), Vec::new());
+    let scratch = scratch_dir()?;
+    let bridge = Bridge::new(3)?;
+    let mut bash = Command::new("bash");
+    let dir = scratch.path();
+    let mut hosts = Vec::new();
     let alive = File::create(dir.join("alive"))?;
     alive.lock()?;
     guest::assemble(dir)?;

@@ -225,7 +225,8 @@ fn a_site_whose_role_changes_is_closed_to_commands() {
 #[test]
 fn a_standby_keeps_its_history_while_its_disk_has_room() {
     with_sites("mirror_history", [NEAR, FAR], 4 * MIB, |fleet| {
-        let (mut model, mut days) = (Model::blank(4 * MIB), Vec::new());
+        let mut model = Model::blank(4 * MIB);
+        let mut days = Vec::new();
         NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
         for day in 0..5 {
             model.fill(fleet, NEAR, 4 * MIB)?;

@@ -28,7 +28,8 @@ fn cable(fleet: &Fleet) -> Result<&Bridge> {
 
 /// Counts the transactions for `time`. Each count comes with a moment by which they were committed.
 fn watch(shop: &Shop, time: Duration) -> Result<Vec<(Duration, u64)>> {
-    let (begun, mut counts) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut counts = Vec::new();
     while begun.elapsed() < time {
         let count = pgbench::transactions(shop.server()).with_context(|| shop.said())?;
         counts.push((UNIX_EPOCH.elapsed()?, count));
@@ -43,17 +44,21 @@ fn postgresql_starts_at_the_standby_whenever_the_source_dies() {
         return skipped(NAME, &reason);
     }
     with_fleet(NAME, |fleet| {
-        let (dir, bridge) = (scratch_dir()?, Bridge::new(4)?);
+        let dir = scratch_dir()?;
+        let bridge = Bridge::new(4)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
         let _link = LongLink::new(&bridge, 4, &fleet.home("link.log"))?;
         fleet.bridge = Some(bridge);
-        let (mut source, mut standby) = (Site::NEAR, Site::FAR_ALONE);
+        let mut source = Site::NEAR;
+        let mut standby = Site::FAR_ALONE;
         [source, standby].iter().try_for_each(|site| site.found(fleet))?;
         source.create_volumes(fleet, 192 << 20)?;
         let mut shop = Shop::create(dir.path(), addresses(fleet, source)?, 1)?.loaded()?;
         source.mirror_to(fleet, standby, "--every 1s", "--sharing shared")?;
 
-        let (mut random, mut ages, mut in_passes) = (Random::new(depth::seed()), Vec::new(), 0);
+        let mut random = Random::new(depth::seed());
+        let mut ages = Vec::new();
+        let mut in_passes = 0;
         for round in 0..depth::rounds(2) {
             let mut counts = watch(&shop, Duration::from_millis(1))?;
             standby.wait_caught_up(fleet)?;
@@ -85,7 +90,7 @@ fn postgresql_starts_at_the_standby_whenever_the_source_dies() {
             source.wait_role(fleet, "superseded")?;
             source.must(fleet, "mirror follow shop --yes")?;
             source.must(fleet, "mirror set shop --rate none")?;
-            (source, standby) = (standby, source);
+            std::mem::swap(&mut source, &mut standby);
         }
         measured(
             NAME,

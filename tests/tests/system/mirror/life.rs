@@ -104,7 +104,8 @@ fn a_mirror_is_made_changed_and_deleted() {
 #[test]
 fn a_token_admits_one_site_and_a_new_token_replaces_it() {
     with_sites("mirror_tokens", [NEAR, FAR], 4 * MIB, |fleet| {
-        let (mut model, third) = (Model::blank(4 * MIB), Site(&["other7"]));
+        let mut model = Model::blank(4 * MIB);
+        let third = Site(&["other7"]);
         model.fill(fleet, NEAR, MIB)?;
         third.found(fleet)?;
         let token = NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
@@ -127,7 +128,8 @@ fn a_token_admits_one_site_and_a_new_token_replaces_it() {
 
 #[test]
 fn a_pass_goes_on_when_either_primary_dies_in_its_middle() {
-    let (near, far) = (Site::NEAR, Site::FAR);
+    let near = Site::NEAR;
+    let far = Site::FAR;
     with_sites("mirror_failovers", [near, far], 16 * MIB, |fleet| {
         let mut model = Model::blank(16 * MIB);
         near.mirror_to(fleet, far, "--every 1s --rate 2MiB", "")?;
@@ -206,7 +208,8 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
         return skipped(NAME, &reason);
     }
     with_sites(NAME, [NEAR, FAR], 32 * MIB, |fleet| {
-        let (mut model, place) = (Model::blank(32 * MIB), fleet.home("small"));
+        let mut model = Model::blank(32 * MIB);
+        let place = fleet.home("small");
         let _disk = SmallDisk::mount(&fleet.home("small.img"), 400 << 20, &place)?;
         FAR.must(fleet, &format!("pool add small --on far4 --dir {}", place.display()))?;
         for volume in VOLUMES {
@@ -217,7 +220,8 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
         NEAR.mirror_to(fleet, FAR, "--every 1s", "--reuse")?;
         FAR.wait_caught_up(fleet)?;
         NEAR.must(fleet, "mirror pause shop")?;
-        let (whole, ballast) = (model.clone(), place.join("ballast"));
+        let whole = model.clone();
+        let ballast = place.join("ballast");
         ensure!(std::fs::write(&ballast, vec![1; 400 * MIB]).is_err(), "the disk is not full");
         model.fill(fleet, NEAR, 32 * MIB)?;
         NEAR.must(fleet, "mirror resume shop")?;

@@ -28,7 +28,8 @@ fn a_first_copy_resumes_and_a_link_that_is_down_or_slow_costs_only_age() {
         fleet.more_config = BRIEF_INTENTS;
         NEAR.found(fleet).and_then(|()| FAR.found(fleet))?;
         NEAR.create_volumes(fleet, 32 * MIB as u64)?;
-        let (mut model, gate) = (Model::blank(32 * MIB), Gate::to(fleet, NEAR)?);
+        let mut model = Model::blank(32 * MIB);
+        let gate = Gate::to(fleet, NEAR)?;
         model.fill(fleet, NEAR, 32 * MIB)?;
         gate.open(Condition { rate: 8 * MIB as u64, ..Condition::default() });
         NEAR.mirror_to(fleet, FAR, &format!("--every 1s --address {}", gate.0.at()), "")?;
@@ -44,7 +45,8 @@ fn a_first_copy_resumes_and_a_link_that_is_down_or_slow_costs_only_age() {
         // However often a block changes while the link is down, it is sent once, and takes no space at the source.
         gate.cut();
         NEAR.wait(fleet, "the cut", |mirror| mirror["link"]["node"].is_null())?;
-        let (whole, received) = (model.clone(), FAR.counter(fleet, "received_bytes")?);
+        let whole = model.clone();
+        let received = FAR.counter(fleet, "received_bytes")?;
         (0..20).try_for_each(|_| model.fill(fleet, NEAR, MIB))?;
         let changed = model.touch(fleet, NEAR, 512)? + 2 * MIB as u64;
         whole.check_recovery(fleet, FAR)?;
@@ -71,7 +73,8 @@ fn a_source_behind_nat_dials_and_starts_from_a_backup_that_was_carried() {
         return skipped(NAME, &reason);
     }
     with_sites(NAME, [NEAR, FAR], 16 * MIB, |fleet| {
-        let (mut model, disk) = (Model::blank(16 * MIB), fleet.home("disk").display().to_string());
+        let mut model = Model::blank(16 * MIB);
+        let disk = fleet.home("disk").display().to_string();
         model.fill(fleet, NEAR, 16 * MIB)?;
         NEAR.must(fleet, &format!("backup db,wal --to {disk}"))?;
         let changed = model.touch(fleet, NEAR, 128)?;
@@ -99,7 +102,8 @@ fn a_far_site_of_a_release_without_mirrors_is_named_as_such() {
         with_fleet(NAME, |fleet| {
             NEAR.found(fleet)?;
             NEAR.create_volumes(fleet, MIB as u64)?;
-            let (home, address) = (fleet.home("far4").display().to_string(), fleet.address("far4"));
+            let home = fleet.home("far4").display().to_string();
+            let address = fleet.address("far4");
             let old = |line: String| {
                 let mut command = Command::new(program);
                 command.args(line.split(' ')).args(["--config", &format!("{home}/node.toml")]);
@@ -148,7 +152,8 @@ fn the_age_is_right_at_both_sites_although_their_clocks_differ() {
             |mirror: &Value| matches!(mirror["recovery"]["age_s"].as_u64(), Some(3..600));
         let [near, far] =
             [NEAR, FAR].map(|site| site.wait(fleet, "an age of some seconds", is_some_seconds_old));
-        let (near, far) = (near?["recovery"]["time"].as_u64(), far?["recovery"]["time"].as_u64());
+        let near = near?["recovery"]["time"].as_u64();
+        let far = far?["recovery"]["time"].as_u64();
         ensure!(near > far.map(|far| far + 7000), "the clocks do not differ: {near:?} and {far:?}");
         Ok(())
     });

@@ -27,7 +27,8 @@ const SERVICE: &str =
 
 /// Each command of the page, with the site that the text before it names.
 fn commands(page: &str) -> Result<Vec<(Site, &str)>> {
-    let (mut site, mut commands) = (None, Vec::new());
+    let mut site = None;
+    let mut commands = Vec::new();
     for line in page.lines() {
         site = SITES.into_iter().find(|site| line.ends_with(&format!("{}:", site.asked()))).or(site);
         if let Some(command) = line.strip_prefix("    blkrepl ") {
@@ -82,10 +83,13 @@ fn the_guide_leads_from_two_empty_sites_through_a_disaster() {
     }
     with_fleet(NAME, |fleet| {
         let page = fs::read_to_string(workspace().join("docs/how-to/mirror.md"))?;
-        let (file, mut model, mut token) = (fleet.home("db.toml"), Model::blank(8 * MIB), String::new());
+        let file = fleet.home("db.toml");
+        let mut model = Model::blank(8 * MIB);
+        let mut token = String::new();
         fs::write(&file, SERVICE)?;
         for (site, line) in commands(&page)? {
-            let (other, is) = (SITES[usize::from(site == SITES[0])], |start| line.starts_with(start));
+            let other = SITES[usize::from(site == SITES[0])];
+            let is = |start| line.starts_with(start);
             let mut typed = line.replace(DATA, "").replace("TOKEN", &token);
             typed = typed.replace("8GiB", "8MiB").replace("--every 1m", "--every 1s");
             if is("init") {

@@ -73,7 +73,8 @@ impl Model {
 
     /// Overwrites `count` scattered blocks of each volume. Returns the bytes of all.
     fn touch(&mut self, fleet: &Fleet, site: Site, count: usize) -> Result<u64> {
-        let (mut random, stride) = (self.random(), self.content[0].len() / BLOCK / count);
+        let mut random = self.random();
+        let stride = self.content[0].len() / BLOCK / count;
         let pieces = (0..count).map(|n| ((n * stride + random.below(stride as u64) as usize) * BLOCK, BLOCK));
         self.write(fleet, site, &Vec::from_iter(pieces))?;
         Ok((VOLUMES.len() * count * BLOCK) as u64)

@@ -14,7 +14,8 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
     }
     let [near, far] = [Site::NEAR_ALONE, Site::FAR_ALONE];
     with_sites(NAME, [near, far], 4 * MIB, |fleet| {
-        let (mut model, dir) = (Model::blank(4 * MIB), fleet.home("backups").display().to_string());
+        let mut model = Model::blank(4 * MIB);
+        let dir = fleet.home("backups").display().to_string();
         model.fill(fleet, near, 4 * MIB)?;
         near.mirror_to(fleet, far, "--every 1s", "--checksums on")?;
         for site in [near, far] {
@@ -28,8 +29,8 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
         let good = model.clone();
         model.touch(fleet, near, 4)?;
         model.check_arrives(fleet, far)?;
-        let (restore, sent) =
-            (format!("restore --from {dir} --in-place"), near.counter(fleet, "sent_bytes")?);
+        let restore = format!("restore --from {dir} --in-place");
+        let sent = near.counter(fleet, "sent_bytes")?;
         refused(&far.ask(fleet, &restore)?, &["restore at the source"])?;
         near.must(fleet, &restore)?;
         good.check_arrives(fleet, far)?;

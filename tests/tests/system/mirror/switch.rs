@@ -21,7 +21,9 @@ use super::{BLOCK, Gate, MIB, Model, with_sites};
 
 /// The client that [`with_intruder`] runs. Returns how many writes it has made.
 fn intrude(targets: &[String], at: u64, is_over: &AtomicBool) -> Result<u64> {
-    let (mut acked, mut sent, begun) = (0, 0, Instant::now());
+    let mut acked = 0;
+    let mut sent = 0;
+    let begun = Instant::now();
     for target in
         targets.iter().cycle().take_while(|_| !is_over.load(SeqCst) && begun.elapsed() < 20 * SYNC_LIMIT)
     {
@@ -46,7 +48,8 @@ fn with_intruder(
     at: usize,
     body: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let (targets, is_over) = (sites.map(|site| site.targets(fleet, "db")).concat(), AtomicBool::new(false));
+    let targets = sites.map(|site| site.targets(fleet, "db")).concat();
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let intruder = scope.spawn(|| intrude(&targets, at as u64, &is_over));
         let done = body();
@@ -117,7 +120,8 @@ const STEPS: [(&str, HasCome); 5] = [
 fn a_switch_whose_link_is_cut_at_any_step_has_one_writer_at_most_and_ends_when_repeated() {
     let sites = [Site::NEAR_ALONE, Site::FAR_ALONE];
     with_sites("mirror_cut_switches", sites, 8 * MIB, |fleet| {
-        let (mut model, gate) = (Model::blank(4 * MIB), Gate::to(fleet, sites[0])?);
+        let mut model = Model::blank(4 * MIB);
+        let gate = Gate::to(fleet, sites[0])?;
         // So slow that the test sees each step.
         let slow =
             Condition { delay: Duration::from_millis(100), rate: 4 * MIB as u64, ..Condition::default() };
@@ -133,7 +137,8 @@ fn a_switch_whose_link_is_cut_at_any_step_has_one_writer_at_most_and_ends_when_r
                 mirror["far_role"] == "standby" && mirror["recovery"].is_object()
             })?;
             model.fill(fleet, from, MIB)?;
-            let (then, mut typed) = (to.mirror(fleet)?, None::<Proc>);
+            let then = to.mirror(fleet)?;
+            let mut typed = None::<Proc>;
             let deadline = Instant::now() + SYNC_LIMIT;
             while !has_come(&from.mirror(fleet)?, &then, &to.mirror(fleet)?) {
                 ensure!(Instant::now() < deadline, "it has not come so far: {}", from.mirror(fleet)?);

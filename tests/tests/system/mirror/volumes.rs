@@ -70,7 +70,8 @@ fn only_new_volumes_are_copied_and_no_other_volume_of_the_standby_is_touched() {
         FAR.kill(fleet).and_then(|()| FAR.start(fleet))?;
         let advice = text(&stuck["trouble"]).split('`').nth(1).context("no command is advised")?;
         let label = advice.rsplit(' ').next().unwrap_or_default();
-        let (file, node) = (fleet.home(FAR.0[0]).join("precious"), FAR.0[0]);
+        let file = fleet.home(FAR.0[0]).join("precious");
+        let node = FAR.0[0];
         fs::write(&file, vec![4; MIB])?;
         FAR.must(fleet, "snapshot create mail@kept")?;
         let adopt = format!("create other --adopt {node}:{}", file.display());
@@ -131,7 +132,8 @@ fn half_a_pass_is_undone_in_a_volume_that_leaves_and_by_a_promotion_during_a_cha
 
 /// Begins or ends a fill, as a restore does.
 fn fill(fleet: &Fleet, volume: &str, is_finished: bool) -> Result<()> {
-    let (socket, source) = (fleet.home(NEAR.asked()).join("admin.sock"), format!("{:032x}", 7));
+    let socket = fleet.home(NEAR.asked()).join("admin.sock");
+    let source = format!("{:032x}", 7);
     let request = json!({
         "op": "volume_fill", "volume": volume, "id": fleet.status(NEAR.asked())?.volume(volume)?.more["id"],
         "unfinished": is_finished.then_some(&source),

@@ -90,7 +90,8 @@ struct SlowDir {
 impl SlowDir {
     fn new(dir: &Path) -> Result<Self> {
         let slow = Self { at: dir.join("n3"), device: Device::new(dir, "store", 64 << 20, 1)? };
-        let (device, at) = (slow.device.path().display().to_string(), slow.at.display().to_string());
+        let device = slow.device.path().display().to_string();
+        let at = slow.at.display().to_string();
         run_ok(
             "mkfs.ext4",
             &["-q", "-O", "^has_journal", "-E", "lazy_itable_init=0,nodiscard", &device],
@@ -115,7 +116,8 @@ fn every_alert_fires_and_ends_and_the_dashboard_has_data() -> Result<()> {
         return Ok(());
     }
     let scratch = scratch_dir()?;
-    let (data, store) = (Device::new(scratch.path(), "data", SIZE, 1)?, SlowDir::new(scratch.path())?);
+    let data = Device::new(scratch.path(), "data", SIZE, 1)?;
+    let store = SlowDir::new(scratch.path())?;
     let make = || {
         Cluster::prepare_wired(calm(), |plans| {
             plans[0].data_path = Some(data.path());

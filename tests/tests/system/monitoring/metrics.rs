@@ -151,7 +151,8 @@ fn fifty_volumes(cluster: &Cluster, nodes: &[SocketAddr]) -> Result<()> {
         let started = Instant::now();
         let text = get(*address, "/metrics")?;
         let series = text.lines().filter(|line| !line.starts_with('#')).count();
-        let (size, took) = (text.len() >> 10, human(started.elapsed()));
+        let size = text.len() >> 10;
+        let took = human(started.elapsed());
         measured(NAME, &format!("n{} with 50 volumes: {series} series, {size} KiB, {took}", node + 1));
         ensure!(series <= SERIES_MAX, "{series} series");
         lint(cluster, &text)?;

@@ -49,7 +49,8 @@ fn start_with_http(cluster: &mut Cluster) -> Result<Vec<SocketAddr>> {
 
 /// The body of an answer with status 200.
 fn get(address: SocketAddr, target: &str) -> Result<String> {
-    let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
+    let mut stream = TcpStream::connect(address)?;
+    let mut answer = String::new();
     stream.set_read_timeout(Some(LIMIT))?;
     stream.write_all(format!("GET {target} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut answer)?;

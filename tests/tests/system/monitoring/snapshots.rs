@@ -88,7 +88,8 @@ fn findings_about_snapshots_and_backups_begin_and_end_in_every_view() {
     let options = || ClusterOptions { size: SIZE, neighbours: false, ..calm() };
     let body = |cluster: &mut Cluster| {
         let nodes = start_with_http(cluster)?;
-        let (witness, now) = (nodes[2], SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
+        let witness = nodes[2];
+        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         cluster.wait_in_sync(LIMIT)?;
         let plain = said(cluster, "--json volume show vol0")?;
         ensure!(!plain.contains("\"snapshots\"") && !plain.contains("\"backup\""), "{plain}");

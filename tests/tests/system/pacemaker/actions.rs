@@ -108,9 +108,12 @@ fn mistakes(agent: &Agent) -> Result<()> {
 
 fn roles(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_in_sync(SYNC_LIMIT)?;
-    let (first, second) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+    let first = cluster.wait_primary(FAILOVER_LIMIT)?;
+    let second = cluster.secondary()?;
     let on = |node: &str| Agent::new(cluster.node(node)?.admin);
-    let (one, two, witness) = (on(&first)?, on(&second)?, on(&cluster.witness()?)?);
+    let one = on(&first)?;
+    let two = on(&second)?;
+    let witness = on(&cluster.witness()?)?;
     mistakes(&one)?;
     for (agent, score) in [(&one, Some(100)), (&two, Some(10)), (&witness, None)] {
         agent.does(&[("start", 0), ("start", 0)])?;

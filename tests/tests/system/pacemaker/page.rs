@@ -130,7 +130,8 @@ impl<'a> Site<'a> {
     }
 
     fn lose_and_return(&mut self, lost: &'static str) -> Result<()> {
-        let (begun, off) = (Instant::now(), self.dir.join(format!("{lost}.off")));
+        let begun = Instant::now();
+        let off = self.dir.join(format!("{lost}.off"));
         self.bridge.cut(number(lost))?;
         self.hosts.remove(lost);
         fs::write(&off, "")?;
@@ -164,6 +165,7 @@ fn the_page_promotes_moves_and_fails_over_without_failback() -> Result<()> {
     // Both sites wait most of the time.
     let crm = std::thread::spawn(|| with_site("crm", |site, promoted| site.lose_and_return(promoted)));
     let pcs = std::thread::spawn(|| with_site("pcs", |_, _| Ok(())));
-    let (crm, pcs) = (crm.join(), pcs.join());
+    let crm = crm.join();
+    let pcs = pcs.join();
     crm.unwrap().and(pcs.unwrap())
 }

@@ -34,7 +34,8 @@ fn the_package_is_whole_and_lintian_is_quiet() -> Result<()> {
         return Ok(());
     }
     let scratch = scratch_dir()?;
-    let (package, root) = (dist::package(blkrepl()?, scratch.path())?, scratch.path().join("root"));
+    let package = dist::package(blkrepl()?, scratch.path())?;
+    let root = scratch.path().join("root");
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&root), LIMIT)?.ok()?;
     let from = workspace().join("ctl/dist");
     is_packed(&from, &[".service", ".timer"], &root, "lib/systemd/system")?;
@@ -66,7 +67,8 @@ fn wrong_input_is_refused_and_leaves_nothing() -> Result<()> {
         skipped("package", &reason);
         return Ok(());
     }
-    let (scratch, script) = (scratch_dir()?, workspace().join("ctl/dist/package"));
+    let scratch = scratch_dir()?;
+    let script = workspace().join("ctl/dist/package");
     for (args, code, words) in [
         (&["--programme"][..], 2, "unknown option --programme"),
         (&["--program"], 2, "needs a value"),

@@ -52,7 +52,8 @@ fn every_command_has_a_page_with_its_help() -> Result<()> {
     let scratch = scratch_dir()?;
     let dir = scratch.path().join("man8");
     run(Command::new(blkrepl()?).args(["man", "--dir"]).arg(&dir), LIMIT)?.ok()?;
-    let (commands, pages) = (check(&[], &dir)?, fs::read_dir(&dir)?.count());
+    let commands = check(&[], &dir)?;
+    let pages = fs::read_dir(&dir)?.count();
     ensure!(commands == pages && pages > 50, "{commands} commands, {pages} pages");
     let into_a_file = run(Command::new(blkrepl()?).args(["man", "--dir"]).arg(dir.join("blkrepl.8")), LIMIT)?;
     refused(&into_a_file, &["cannot write man pages", "--dir"])

@@ -132,7 +132,8 @@ impl Drop for Terminal {
 
 fn typed(shell: &str, admin: &Path) -> Result<()> {
     let home = scratch_dir()?;
-    let (terminal, mut marks) = (Terminal::open(shell, home.path(), admin)?, 0);
+    let terminal = Terminal::open(shell, home.path(), admin)?;
+    let mut marks = 0;
     for (typed, wanted) in [
         ("prom", "promote "),
         ("--admin a.sock move v", "--admin a.sock move vol0 "),
@@ -179,7 +180,8 @@ fn names_of_a_cluster_are_completed() {
 #[test]
 fn without_an_answer_nothing_is_offered_and_nothing_said() -> Result<()> {
     let scratch = scratch_dir()?;
-    let (absent, mute) = (scratch.path().join("absent.sock"), scratch.path().join("mute.sock"));
+    let absent = scratch.path().join("absent.sock");
+    let mute = scratch.path().join("mute.sock");
     let _never_accepts = UnixListener::bind(&mute)?;
     for admin in [absent, mute] {
         ensure!(offered(&admin, "move ")?.is_empty() && offered(&admin, "prom")? == "promote");

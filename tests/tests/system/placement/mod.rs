@@ -19,7 +19,8 @@ use serde_json::json;
 const VOLUME: &str = "--size 1MiB --sharing shared --peer-timeout 3s";
 
 fn writer(fleet: &Fleet, volume: &str, nodes: &[&str], pause_ms: u64) -> Verifier {
-    let (pause, usual) = (Duration::from_millis(pause_ms), VerifierOptions::default());
+    let pause = Duration::from_millis(pause_ms);
+    let usual = VerifierOptions::default();
     let small =
         VerifierOptions { shared_units: 8, private_units: 56, request_units_max: 2, trims: false, ..usual };
     Verifier::new(

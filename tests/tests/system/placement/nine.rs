@@ -73,7 +73,8 @@ fn lose_zone(fleet: &mut Fleet, zone: &str, lost: &[&str], writers: &mut [Verifi
 fn grow(fleet: &mut Fleet, writers: &mut [Verifier]) -> Result<()> {
     fleet.join("n10", "n1", &[])?;
     fleet.json("n1", "node set n10 --zone a")?;
-    let (loads, begun) = (Vec::from_iter(writers.iter_mut().map(Verifier::start)), Instant::now());
+    let loads = Vec::from_iter(writers.iter_mut().map(Verifier::start));
+    let begun = Instant::now();
     let mut command = std::process::Command::new(blkrepl_tests::binary::blkrepl()?);
     command.arg("--admin").arg(fleet.home("n2/admin.sock")).arg("rebalance");
     let mut rebalance = Proc::spawn("rebalance", &mut command, &fleet.home("rebalance.log"))?;

@@ -50,7 +50,8 @@ fn a_cluster_changes_over_under_load_also_after_a_try_that_failed() {
         refused(&cluster.cli("n1", &["node", "add", "n4"])?, &["blkrepl secure"])?;
         std::fs::remove_dir(&in_the_way)?;
 
-        let (before, epoch) = (sessions(cluster)?, cluster.wait_in_sync(SYNC_LIMIT)?.epoch);
+        let before = sessions(cluster)?;
+        let epoch = cluster.wait_in_sync(SYNC_LIMIT)?.epoch;
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
         load.wait_progress(200, FAILOVER_LIMIT)?;

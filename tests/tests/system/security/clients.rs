@@ -60,7 +60,8 @@ fn the_usual_programs_work_from_the_directory_of_a_client() {
     let tools = ["nbdinfo", "nbdcopy", "qemu-img", "qemu-storage-daemon", "fio", "unshare"];
     with_remote_node("security_programs", &tools, |fleet, _| {
         let dir = add(fleet, "db", &["--volume", VOLUME])?;
-        let (uri, file) = (uri(VOLUME, &dir), |name: &str| fleet.home(name).to_string_lossy().into_owned());
+        let uri = uri(VOLUME, &dir);
+        let file = |name: &str| fleet.home(name).to_string_lossy().into_owned();
         ensure!(run_ok("nbdinfo", &[&uri], LIMIT)?.stdout.contains("with TLS"), "nbdinfo uses no TLS");
         let content: Vec<u8> =
             (0..32u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -128,10 +129,8 @@ fn a_client_gets_its_own_volumes_as_it_is_allowed_and_nobody_else_gets_any() {
     with_remote_node("security_clients", &["nbdinfo"], |fleet, _| {
         fleet.ask("db1", &["volume", "create", "other", "--size", "16M"])?.ok()?;
         let late = add(fleet, "late", &["--volume", VOLUME, "--valid", "1s"])?;
-        let (db, backup) = (
-            add(fleet, "db", &["--volume", "other"])?,
-            add(fleet, "backup", &["--volume", "other", "--read-only"])?,
-        );
+        let db = add(fleet, "db", &["--volume", "other"])?;
+        let backup = add(fleet, "backup", &["--volume", "other", "--read-only"])?;
         let db1 =
             Doorman { name: "db1", status: &|| fleet.status("db1"), log: &|| fleet.running["db1"].output() };
 
@@ -216,7 +215,8 @@ fn a_client_gets_its_own_volumes_as_it_is_allowed_and_nobody_else_gets_any() {
         };
         let before = list()?[1].clone();
         replace("late")?.ok()?;
-        let (after, ends) = (list()?[1].clone(), &before["certificate_ends"]);
+        let after = list()?[1].clone();
+        let ends = &before["certificate_ends"];
         ensure!(
             ends.is_string() && after["certificate_ends"] == *ends && after["key"] != before["key"],
             "{after}"

@@ -25,7 +25,8 @@ use super::{Doorman, authority, hello_of_tls_1_2, key, node};
 /// The first message on one of a node's ports, from a peer that claims to be the node `from`. Any node that listens to
 /// the message answers.
 pub(crate) fn first_message(port: &str, from: u64) -> Vec<u8> {
-    let (node, incarnation) = (NodeId(from), Incarnation::default());
+    let node = NodeId(from);
+    let incarnation = Incarnation::default();
     if port == "control" {
         // The sender, no addressee, and the first kind of request: "who are you?"
         return codec::encode(&((None::<ClusterId>, node, StoreId(0), incarnation), None::<()>, 0u32))
@@ -110,7 +111,9 @@ fn certified(
 fn both_ports_take_a_member_under_its_own_name_and_nobody_else() {
     with_cluster("security_ports", ClusterOptions::sized(16 << 20), |cluster| {
         let home = cluster.dir().join("n1");
-        let (ours, theirs, own) = (authority(&home)?, Authority::new(Key::new()?)?, key(&home, SERVER_KEY)?);
+        let ours = authority(&home)?;
+        let theirs = Authority::new(Key::new()?)?;
+        let own = key(&home, SERVER_KEY)?;
         let nameless = cluster.dir().join("nameless");
         std::fs::create_dir(&nameless)?;
         std::fs::write(nameless.join(CA_CERT), ours.certificate().to_pem())?;
@@ -166,7 +169,8 @@ fn both_ports_take_a_member_under_its_own_name_and_nobody_else() {
 #[test]
 fn connections_that_never_prove_themselves_end_and_keep_no_node_out() {
     with_cluster("security_silent", ClusterOptions::sized(16 << 20), |cluster| {
-        let (status, before) = (cluster.status_of("n2")?, cluster.memory("n2")?);
+        let status = cluster.status_of("n2")?;
+        let before = cluster.memory("n2")?;
         let mut silent = Vec::new();
         for port in ["control", "peer"] {
             for number in 0..200 {
@@ -202,7 +206,8 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
         };
         let db1 =
             Doorman { name: "db1", status: &|| fleet.status("db1"), log: &|| fleet.running["db1"].output() };
-        let (once, short) = (token("db3", &[])?, token("db5", &["--valid", "1s"])?);
+        let once = token("db3", &[])?;
+        let short = token("db5", &["--valid", "1s"])?;
         fleet.set_up("db3", &["join", once.trim()])?.ok()?;
         db1.refuses("used_token", || refused(&fleet.set_up("db4", &["join", once.trim()])?, &["used up"]))?;
         std::thread::sleep(Duration::from_secs(1));
@@ -210,8 +215,10 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
         ensure!(!fleet.home("db5").join("tls").exists(), "a refused node keeps a key");
 
         let home = fleet.home("db2");
-        let (ours, own) = (authority(&home)?, key(&home, SERVER_KEY)?);
-        let (removed, status) = (certified(&ours, &ours, 2, &own, None)?, fleet.status("db1")?);
+        let ours = authority(&home)?;
+        let own = key(&home, SERVER_KEY)?;
+        let removed = certified(&ours, &ours, 2, &own, None)?;
+        let status = fleet.status("db1")?;
         let addr = |port| node(&status, "db1")?[port].as_str().context("an address");
         ensure!(answers(connect(addr("peer")?)?, &removed, &first_message("peer", 2))?, "it is a member");
         let stolen = fleet.home("stolen").display().to_string();
@@ -359,7 +366,8 @@ fn a_node_without_its_keys_says_so_and_a_recovered_one_keeps_them() {
         fleet.join("db2", "db1", &[])?;
         fleet.end("db1", Signal::TERM)?;
         fleet.destroy("db2")?;
-        let (keys, aside) = (fleet.home("db1").join("tls"), fleet.home("aside"));
+        let keys = fleet.home("db1").join("tls");
+        let aside = fleet.home("aside");
         let config = fleet.home("db1").join("node.toml").to_string_lossy().into_owned();
         std::fs::rename(&keys, &aside)?;
         refused(&fleet.run(&["serve", "--config", &config])?, &["lacks the keys", "node rejoin"])?;

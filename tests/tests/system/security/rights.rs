@@ -129,7 +129,8 @@ fn the_authority_is_replaced_under_load_and_clients_get_their_time() {
             fleet.ask("db2", &[&["client", "add", name, "--dir", &dir], more].concat())?.ok().map(drop)
         };
         let connect = |fleet: &Fleet, dir: &str| {
-            let (host, dir) = (fleet.address("db1"), fleet.home(dir));
+            let host = fleet.address("db1");
+            let dir = fleet.home(dir);
             Link::connect(&format!("nbds://{host}/{VOLUME}?tls-certificates={}", dir.display()), LIMIT)
                 .map(drop)
         };

@@ -75,7 +75,8 @@ fn r28_agents_are_started_watched_and_stopped_also_by_force() {
 fn a_failed_stop_keeps_the_service_from_other_nodes(hosts: &Hosts<'_>) -> Result<()> {
     hosts.must("reset share")?;
     hosts.must("pause share")?;
-    let (link, orders) = (hosts.run_dir("n2").join("link"), hosts.run_dir("n2").join("services"));
+    let link = hosts.run_dir("n2").join("link");
+    let orders = hosts.run_dir("n2").join("services");
     wait_for("the pause", SERVICE_LIMIT, || {
         hosts.sh("n2", &format!("grep -r 'paused\":true' {}", orders.display()))
     })?;

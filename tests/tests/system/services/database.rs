@@ -146,7 +146,8 @@ fn r28_postgresql_runs_once_and_loses_nothing() -> Result<()> {
         hosts.create("db", &SERVICE.replace("$BIN", &bin.to_string_lossy()))?.ok()?;
         client("pgbench", &["-iq"], COMMAND_LIMIT)?;
         sql("CREATE TABLE counter(n int PRIMARY KEY, instance int)", COMMAND_LIMIT)?;
-        let (load, bridge) = (Load::default(), hosts.bridge);
+        let load = Load::default();
+        let bridge = hosts.bridge;
         std::thread::scope(|scope| {
             use Fault::*;
             scope.spawn(|| load.repeat(|| load.count()));

@@ -102,7 +102,8 @@ fn interrupted(
     name: &str,
     meanwhile: impl FnOnce(&mut Hosts<'_>) -> Result<()>,
 ) -> Result<Finished> {
-    let (wait, replica) = (hosts.cluster.dir().join("wait"), hosts.cluster.node("n1")?);
+    let wait = hosts.cluster.dir().join("wait");
+    let replica = hosts.cluster.node("n1")?;
     let replica = replica.data()?.with_file_name("near.data");
     let mut command = Command::new(blkrepl()?);
     command.arg("--admin").arg(hosts.cluster.node("n3")?.admin);

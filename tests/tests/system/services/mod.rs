@@ -77,7 +77,8 @@ fn a_description_is_changed_in_parts_and_printed_as_a_file() {
         hosts.create("db", NOTING)?.ok()?;
         let mut wanted = hosts.show("db")?["spec"].clone();
         hosts.must("set db --stop-timeout 2m --restarts 1")?;
-        (wanted["stop_timeout_ms"], wanted["restarts"]) = (120_000.into(), 1.into());
+        wanted["stop_timeout_ms"] = 120_000.into();
+        wanted["restarts"] = 1.into();
         ensure!(hosts.show("db")?["spec"] == wanted, "{}", hosts.show("db")?);
         refused(&hosts.service("set db")?, &["at least one"])?;
         refused(&hosts.service("set db --check true")?, &["stop"])?;
@@ -173,7 +174,8 @@ fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
         })?;
 
         hosts.must("pause job")?;
-        let (orders, sick) = (hosts.run_dir("n1").join("services"), hosts.cluster.dir().join("sick"));
+        let orders = hosts.run_dir("n1").join("services");
+        let sick = hosts.cluster.dir().join("sick");
         wait_for("the pause", SERVICE_LIMIT, || {
             hosts.sh("n1", &format!("grep -r 'paused\":true' {}", orders.display()))
         })?;
@@ -294,8 +296,8 @@ fn a_service_leaves_a_node_without_carrier_and_one_whose_run_is_full() {
 #[test]
 fn a_long_start_gets_more_time_and_a_node_without_its_watchdog_takes_nothing() {
     with_calm_hosts("services_long_start", |hosts| {
-        let (dir, start) =
-            (hosts.cluster.dir().to_owned(), "exec:until [ -e $DIR/done ]; do sleep 0.1; done");
+        let dir = hosts.cluster.dir().to_owned();
+        let start = "exec:until [ -e $DIR/done ]; do sleep 0.1; done";
         let describe = |seconds: u32| {
             let text = format!("nodes = 'n2'\nstart = '{start}'\nstart_timeout = {seconds}");
             fs::write(dir.join("slow.toml"), text.replace("$DIR", &dir.to_string_lossy()))
@@ -316,7 +318,8 @@ fn a_long_start_gets_more_time_and_a_node_without_its_watchdog_takes_nothing() {
             let waited = hosts.service("start slow");
             (done.join().expect("it only writes a file"), waited)
         });
-        let (_, waited) = (done?, waited?.ok()?);
+        done?;
+        let waited = waited?.ok()?;
         ensure!(waited.stderr.contains("service slow is starting on n2"), "{}", waited.text());
         let shown = hosts.wait_on("slow", "n2")?;
         ensure!(shown["history"][0].is_null(), "its start was begun again: {shown}");

@@ -91,7 +91,8 @@ fn on_every_node(hosts: &Hosts<'_>) -> Result<()> {
 }
 
 fn in_maintenance(hosts: &Hosts<'_>) -> Result<()> {
-    let (dir, cli) = (hosts.cluster.dir(), |words: &[&str]| hosts.cluster.cli("n3", words));
+    let dir = hosts.cluster.dir();
+    let cli = |words: &[&str]| hosts.cluster.cli("n3", words);
     hosts.create("job", &format!("nodes = 'n1'\naddress = '10.83.0.100/24'{NOTING}"))?.ok()?;
     noted(hosts, "+job@n1")?;
     looked_up(hosts, 2, "/services/job", r#""node_address":"10.83.0.1""#)?;
@@ -106,7 +107,8 @@ fn in_maintenance(hosts: &Hosts<'_>) -> Result<()> {
     for words in [&["service", "stop", "job"][..], &["service", "restart", "job"], &["node", "drain", "n1"]] {
         refused(&cli(words)?, &["blkrepl maintenance off"])?;
     }
-    let (setup, exported) = (dir.join("setup.toml"), cli(&["export"])?.ok()?.stdout);
+    let setup = dir.join("setup.toml");
+    let exported = cli(&["export"])?.ok()?.stdout;
     fs::write(&setup, exported.replace("every_node = true", "every_node = true\nstopped = true"))?;
     refused(&cli(&["apply", &setup.to_string_lossy()])?, &["maintenance mode is on", "Nothing was changed"])?;
     fs::write(&setup, exported)?;

@@ -34,15 +34,18 @@ fn p12_no_snapshot_of_a_group_has_a_write_whose_predecessor_another_lacks() {
         cluster.create_volume("wal", MIB as u64, &["n2", "n1"])?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)?;
         says(cluster, "n3", "snapshot create vol0,wal@empty", &["snapshot space"])?;
-        let (log, tables) = (cluster.targets_of("wal")?, cluster.targets()?);
-        let (written, ends) = (AtomicU64::new(0), AtomicBool::new(false));
+        let log = cluster.targets_of("wal")?;
+        let tables = cluster.targets()?;
+        let written = AtomicU64::new(0);
+        let ends = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| count(&log, &tables, &written, &ends));
             let taken = (0..SNAPSHOTS).try_for_each(|round| {
                 let before = written.load(Ordering::Relaxed);
                 wait_until("writes", FAILOVER_LIMIT, || written.load(Ordering::Relaxed) > before + 1)?;
                 // The asked node reaches the volume that it serves sooner than the other.
-                let (node, volumes) = (["n1", "n2", "n3"][round % 3], ["vol0,wal", "wal,vol0"][round % 2]);
+                let node = ["n1", "n2", "n3"][round % 3];
+                let volumes = ["vol0,wal", "wal,vol0"][round % 2];
                 says(cluster, node, &format!("snapshot create {volumes}@s{round}"), &[])
             });
             ends.store(true, Ordering::Relaxed);

@@ -18,7 +18,8 @@ struct Expected {
 impl Expected {
     /// Takes a snapshot through `asked`, overwrites a part of what all snapshots hold, and compares everything.
     fn step(&mut self, fleet: &Fleet, asked: &str, name: &str) -> Result<()> {
-        let (export, nodes) = (format!("db@{name}"), ["db1", "db2", "db4"]);
+        let export = format!("db@{name}");
+        let nodes = ["db1", "db2", "db4"];
         fleet.ask(asked, &["snapshot", "create", &export])?.ok()?;
         self.snapshots.push((export, self.live.clone()));
         let round = self.snapshots.len();
@@ -44,7 +45,8 @@ fn snapshots_outlive_failover_resync_resize_a_replaced_node_and_a_crash_of_all()
         fleet.join("db2", "db1", &[])?;
         fleet.join("wit3", "db1", &["--witness"])?;
         // A healthy primary must stay while the test reads and writes, also on a busy machine.
-        let (admin, lease) = (fleet.home("db1").join("admin.sock"), json!({"op": "set_lease", "ms": 4000}));
+        let admin = fleet.home("db1").join("admin.sock");
+        let lease = json!({"op": "set_lease", "ms": 4000});
         wait_for("a long lease", FAILOVER_LIMIT, || request_at(&admin, &lease))?;
         // The one client counts as another host on each node.
         let create =

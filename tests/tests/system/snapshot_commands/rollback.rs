@@ -24,7 +24,8 @@ fn a_rollback_waits_for_clients_keeps_them_out_and_ends_on_the_next_primary() {
     with_cluster("snapshot_rollback", options(SIZE), |cluster| {
         cluster.wait_in_sync(SYNC_LIMIT)?;
         says(cluster, "n1", "volume set vol0 --snapshot-space 48MiB", &[])?;
-        let (live, mut old) = (cluster.targets()?, vec![0; SIZE]);
+        let live = cluster.targets()?;
+        let mut old = vec![0; SIZE];
         write(&live, &mut old, 0, SIZE - MIB, 1)?;
         says(cluster, "n1", "snapshot create vol0@old", &[])?;
         let mut new = old.clone();
@@ -83,7 +84,8 @@ fn a_device_is_in_the_way_and_notices_later(cluster: &Cluster, content: &[u8]) -
 fn its_primary_is_killed(cluster: &mut Cluster) -> Result<String> {
     cluster.set_peer_timeout(Duration::from_secs(300))?;
     cluster.wait_in_sync(SYNC_LIMIT)?;
-    let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+    let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+    let secondary = cluster.secondary()?;
     let begin = json!({"op": "snapshot_rollback", "volumes": ["vol0"], "name": "old"});
     wait_for("a rollback that has not ended before the freeze", SYNC_LIMIT, || {
         request(cluster, &primary, &begin)?;

@@ -18,7 +18,8 @@ fn snapshots_outlive_zeroes_and_trims_and_their_space_grows_before_one_is_evicte
         wait_for("the feature level", FAILOVER_LIMIT, || {
             says(cluster, "n1", "volume set vol0 --snapshot-limit none", &[])
         })?;
-        let (live, mut image) = (cluster.targets_of("vol0")?, vec![0; SIZE]);
+        let live = cluster.targets_of("vol0")?;
+        let mut image = vec![0; SIZE];
         let space = || anyhow::Ok(listed(cluster, "n2", "vol0")?["space_bytes"].as_u64().unwrap_or(0) >> 20);
         let has = |name: &str, image: &[u8]| check(&cluster.targets_of(&format!("vol0@{name}"))?, image);
         write(&live, &mut image, 0, MIB, 1)?;

@@ -29,7 +29,8 @@ fn snapshots_are_made_listed_and_deleted_from_any_node() {
 }
 
 fn one_volume(cluster: &Cluster) -> Result<()> {
-    let (live, mut image) = (cluster.targets()?, vec![0; SIZE]);
+    let live = cluster.targets()?;
+    let mut image = vec![0; SIZE];
     says(cluster, "n3", "snapshot list", &["no snapshots"])?;
     refused(&typed(cluster, "n1", "snapshot delete vol0@a")?, &["no snapshot or bookmark named 'a'"])?;
     refused(&typed(cluster, "n1", "snapshot create vol0,other@a")?, &["no volume is named 'other'"])?;
@@ -117,7 +118,8 @@ fn completion(cluster: &Cluster) -> Result<()> {
 fn eviction(cluster: &Cluster) -> Result<()> {
     cluster.create_volume("small", SIZE as u64, &["n1", "n2"])?;
     cluster.wait_volumes_in_sync("n1", &["small"], SYNC_LIMIT)?;
-    let (live, mut image) = (cluster.targets_of("small")?, vec![0; SIZE]);
+    let live = cluster.targets_of("small")?;
+    let mut image = vec![0; SIZE];
     write(&live, &mut image, 0, SIZE, 1)?;
     says(cluster, "n1", "volume set small --snapshot-space 8MiB", &[])?;
     says(cluster, "n1", "snapshot create small@a", &[])?;

@@ -49,7 +49,9 @@ struct Scene<'a> {
 
 /// A hash of an export's content, which does not depend on whether zeroes are stored as holes.
 fn hash(address: &str) -> Result<blake3::Hash> {
-    let (mut client, mut hasher, mut at) = (reader(address, None)?, blake3::Hasher::new(), 0);
+    let mut client = reader(address, None)?;
+    let mut hasher = blake3::Hasher::new();
+    let mut at = 0;
     while at < client.size() {
         for run in client.block_status(at)? {
             let end = at + run.len;
@@ -157,7 +159,8 @@ impl Scene<'_> {
         let root = self.dir.join("copy");
         fs::create_dir_all(&root)?;
         let mount = |volume: &&str| {
-            let (image, source) = (root.join(format!("{volume}.img")), format!("{volume}@{name}"));
+            let image = root.join(format!("{volume}.img"));
+            let source = format!("{volume}@{name}");
             let _absent = fs::remove_file(&image);
             run_ok("nbdcopy", &[Path::new(&served(self.fleet, &source)?), &image], LIMIT)?;
             SmallDisk::mount_image(&image, &root.join(volume))
@@ -172,7 +175,8 @@ impl Scene<'_> {
     /// One of each fault, with snapshots between them. Before and after, the first data node is primary of `db`, and
     /// the second of `wal`.
     fn round(&mut self, round: u64) -> Result<()> {
-        let ([first, second], new) = (self.nodes.clone(), format!("db{}", 4 + round));
+        let [first, second] = self.nodes.clone();
+        let new = format!("db{}", 4 + round);
         self.snapshot()?;
         self.fault("a primary is killed", |fleet| fleet.end(&first, Signal::KILL))?;
         self.step("its node returns, and is resynced");

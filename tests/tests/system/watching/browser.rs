@@ -48,7 +48,8 @@ impl Browser {
             let messages = BufReader::new(output).split(0).map_while(Result::ok);
             messages.filter_map(|bytes| serde_json::from_slice(&bytes).ok()).try_for_each(|m| sender.send(m))
         });
-        let (complaints, requests) = (Vec::new(), Vec::new());
+        let complaints = Vec::new();
+        let requests = Vec::new();
         let mut browser = Self { child, to, from, calls: 0, session: None, complaints, requests };
         let target = browser.call("Target.createTarget", json!({"url": "about:blank"}))?;
         let tab = browser
@@ -140,7 +141,8 @@ impl Browser {
             format!("{element}.scrollIntoView({{block: 'center'}}), {element}.getClientRects()[0].toJSON()");
         let place = self.value(&find)?;
         let middle = |low: &str, high: &str| Some((place[low].as_f64()? + place[high].as_f64()?) / 2.0);
-        let (x, y) = (middle("left", "right"), middle("top", "bottom"));
+        let x = middle("left", "right");
+        let y = middle("top", "bottom");
         for kind in ["mousePressed", "mouseReleased"] {
             let event = json!({"type": kind, "x": x, "y": y, "button": "left", "clickCount": 1});
             self.call("Input.dispatchMouseEvent", event)?;
@@ -157,7 +159,8 @@ impl Browser {
             self.call("Page.captureScreenshot", json!({"clip": clip, "captureBeyondViewport": true}))?;
         let coded = tempfile::NamedTempFile::new()?;
         fs::write(&coded, shot["data"].as_str().context("no picture")?)?;
-        let (from, to) = (coded.path().to_string_lossy(), file.to_string_lossy());
+        let from = coded.path().to_string_lossy();
+        let to = file.to_string_lossy();
         run_ok("sh", &["-c", "base64 -d \"$0\" >\"$1\"", &from, &to], LIMIT).map(drop)
     }
 }

@@ -105,7 +105,8 @@ fn without_a_terminal_each_reading_is_a_line() {
             command.arg("--admin").arg(cluster.node("n3")?.admin).args(["status", "-w", "--interval", "0.2"]);
             Proc::spawn(name, command.args(more), &cluster.dir().join(name))
         };
-        let (text, json) = (start("text", &[])?, start("json", &["--json"])?);
+        let text = start("text", &[])?;
+        let json = start("json", &["--json"])?;
         let last_lines = |words: &str, pointer: &str, value: &str| {
             wait_for(words, LIMIT, || {
                 let [text, json] =

@@ -32,7 +32,8 @@ fn the_page_follows_a_cluster_through_a_bad_night() {
         let shots = target_dir()?.join("test-logs/page");
         fs::create_dir_all(&shots)?;
         let client = Client::start(cluster, "v03", Duration::from_millis(20))?;
-        let (mut browser, url) = (Browser::start(cluster.dir())?, format!("http://{}/", addresses[1]));
+        let mut browser = Browser::start(cluster.dir())?;
+        let url = format!("http://{}/", addresses[1]);
         browser.screen(1280, 800, "light")?;
         browser.open(&url)?;
         a_good_day(cluster, &mut browser)?;
@@ -109,7 +110,8 @@ fn draws_curves(browser: &mut Browser, shots: &Path) -> Result<()> {
 }
 
 fn tells_no_secret(cluster: &Cluster, browser: &mut Browser, address: &str) -> Result<()> {
-    let (service, notify) = (cluster.dir().join("db.toml"), format!("http://{address}/{SECRET}"));
+    let service = cluster.dir().join("db.toml");
+    let notify = format!("http://{address}/{SECRET}");
     fs::write(&service, format!("start = ['exec:db --password {SECRET}']"))?;
     cluster.cli("n2", &["notify", "set", "--webhook", &notify])?.ok()?;
     cluster.cli("n2", &["notify", "test"])?;
@@ -118,7 +120,9 @@ fn tells_no_secret(cluster: &Cluster, browser: &mut Browser, address: &str) -> R
     browser.wait_text("#services", &["db", "waiting", "none of its nodes runs services"])?;
     browser.wait_text("#summary", &["Not everything is served", "service down: db"])?;
     let top = |card: &str| format!("one('#{card}-card').getBoundingClientRect().top");
-    let (volumes, services, rest) = (top("volumes"), top("services"), top("cluster"));
+    let volumes = top("volumes");
+    let services = top("services");
+    let rest = top("cluster");
     browser
         .wait_true(&format!("{volumes} < {services} && {services} < {rest} && {volumes} + scrollY < 300"))?;
     browser.wait_text("#events", &["service db is created"])?;

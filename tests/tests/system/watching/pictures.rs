@@ -36,7 +36,8 @@ fn during_a_failover() {
         let start =
             |(name, _, ms): &(&str, u64, u64)| Client::start(cluster, name, Duration::from_millis(*ms));
         let _clients = VOLUMES.iter().map(start).collect::<Result<Vec<_>>>()?;
-        let (tmux, mut browser) = (Tmux::start(cluster.dir(), 136, 26)?, Browser::start(cluster.dir())?);
+        let tmux = Tmux::start(cluster.dir(), 136, 26)?;
+        let mut browser = Browser::start(cluster.dir())?;
         tmux.watch(cluster, "n2", "")?;
         browser.screen(1200, 800, "light")?;
         browser.open(&format!("http://{}/", addresses[1]))?;
@@ -63,13 +64,21 @@ fn as_html(screen: &str) -> String {
          <pre style='margin:0;padding:14px;font:14px/1.35 \"DejaVu Sans Mono\",monospace'>",
         COLOURS[0]
     );
-    let (mut colour, mut bold, mut dim, mut reversed) = (TEXT, false, false, false);
+    let mut colour = TEXT;
+    let mut bold = false;
+    let mut dim = false;
+    let mut reversed = false;
     for part in format!("0m{}", screen.trim_end()).split("\x1b[") {
         let (codes, text) = part.split_once('m').unwrap_or_default();
         let mut codes = codes.split(';').map(|code| code.parse::<usize>().unwrap_or(0));
         while let Some(code) = codes.next() {
             match code {
-                0 => (colour, bold, dim, reversed) = (TEXT, false, false, false),
+                0 => {
+                    colour = TEXT;
+                    bold = false;
+                    dim = false;
+                    reversed = false;
+                }
                 1 => bold = true,
                 2 => dim = true,
                 7 => reversed = true,

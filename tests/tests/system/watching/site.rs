@@ -46,7 +46,8 @@ pub(crate) fn with_site(
 
 /// Head and body of the answer to a request such as `GET /`.
 pub(crate) fn http(address: &str, request: &str) -> Result<(String, String)> {
-    let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
+    let mut stream = TcpStream::connect(address)?;
+    let mut answer = String::new();
     stream.set_read_timeout(Some(LIMIT))?;
     stream.write_all(format!("{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut answer)?;
@@ -65,7 +66,8 @@ impl Client {
     pub(crate) fn start(cluster: &Cluster, volume: &str, pause: Duration) -> Result<Self> {
         let uri = |uri: &String| uri.replace("/vol0?", &format!("/{volume}?"));
         let uris: Vec<String> = cluster.targets()?.iter().map(uri).collect();
-        let (stop, end) = (Arc::new(AtomicBool::new(false)), Instant::now() + LOAD_LIMIT);
+        let stop = Arc::new(AtomicBool::new(false));
+        let end = Instant::now() + LOAD_LIMIT;
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             let goes_on = || !stopped.load(Ordering::Relaxed) && Instant::now() < end;

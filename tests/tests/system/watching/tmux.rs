@@ -18,7 +18,8 @@ pub(crate) struct Tmux {
 impl Tmux {
     pub(crate) fn start(dir: &Path, width: u16, height: u16) -> Result<Self> {
         let tmux = Self { socket: dir.join("tmux.sock") };
-        let (width, height) = (width.to_string(), height.to_string());
+        let width = width.to_string();
+        let height = height.to_string();
         tmux.ask(&["-f", "/dev/null", "new-session", "-d", "-x", &width, "-y", &height, "sh"])?;
         Ok(tmux)
     }

@@ -104,7 +104,8 @@ fn calls_about_pools_keep_their_lines() {
 
 #[test]
 fn calls_about_snapshots_keep_their_lines() {
-    let (volume, id) = (VOLUME, format!(r#""{:032x}""#, 9));
+    let volume = VOLUME;
+    let id = format!(r#""{:032x}""#, 9);
     let point = format!(r#""id":{id},"name":"a","time":3,"origin":"manual","group":2"#);
     let sent = |call: &str| format!(r#"{{"Snapshot":[$VOLUME,{call}]}}"#);
     let answered = |answer: &str| format!(r#"{{"Snapshot":{{"Ok":{answer}}}}}"#);
@@ -303,7 +304,8 @@ fn calls_of_a_release_keep_their_lines() {
 #[test]
 fn calls_of_a_verification_keep_their_lines() {
     let volume = VOLUME;
-    let (record, none) = (r#"{"Verify":{"Ok":{"Record":$RECORD}}}"#, r#"{"Verify":{"Ok":{"Record":null}}}"#);
+    let record = r#"{"Verify":{"Ok":{"Record":$RECORD}}}"#;
+    let none = r#"{"Verify":{"Ok":{"Record":null}}}"#;
     check(
         VerifyBegin { volume, wanted: value("$WANTED") },
         r#"{"Verify":[$VOLUME,{"Begin":$WANTED}]}"#,

@@ -311,7 +311,9 @@ impl Connected {
         let reign = record.filter(|v| v.primary == Some(me)).map(|v| v.reign);
         if self.reign.map(|(known, _)| known) != reign {
             self.reign = reign.map(|reign| (reign, now));
-            (self.ended, self.returning, self.pair) = (None, None, None);
+            self.ended = None;
+            self.returning = None;
+            self.pair = None;
         }
         let evicted = record.and_then(|v| v.evicted.as_deref());
         let newly = evicted.filter(|client| self.evicted.as_deref() != Some(*client));
@@ -330,7 +332,8 @@ impl Connected {
         let has_to_learn = |c: &ClientConnection| record.is_some_and(|v| c.has_to_learn(v, first));
         let learner = self.all().find(|c| stays(c) && has_to_learn(c)).filter(|_| self.writers().len() == 1);
         let returning = learner.and_then(|c| {
-            let (client, until) = (c.client.clone(), now + RETURN_TIMEOUT);
+            let client = c.client.clone();
+            let until = now + RETURN_TIMEOUT;
             Some(Returning { client, session: c.session?, mine: c.tenure, until })
         });
         if let Some(Returning { client, .. }) = &returning {
@@ -412,7 +415,8 @@ impl Connected {
         let found = self.connections.get_mut(&key).filter(|c| !c.revoked);
         let Some(ClientConnection { client, session, writes, .. }) = found else { return false };
         *writes = true;
-        let (client, session) = (client.clone(), *session);
+        let client = client.clone();
+        let session = *session;
         self.connections.values_mut().filter(|c| c.client != client).for_each(|c| c.outdated = true);
         self.ended = self.ended.take().filter(|(ended, _)| *ended != client);
         self.returning = self.returning.take().filter(|r| r.client == client);
@@ -503,7 +507,8 @@ mod tests {
             !t.is_over("a", now + 2 * ATTACHMENT_GRACE),
             "a node that is not primary waits for no client"
         );
-        (v.primary, v.reign) = (Some(me()), Reign(9));
+        v.primary = Some(me());
+        v.reign = Reign(9);
         t.follow(Some(&v), me(), now);
         assert!(!t.is_over("a", now), "its end was that of the primary before");
         assert!(t.is_over("a", now + ATTACHMENT_GRACE));
@@ -626,7 +631,8 @@ mod tests {
 
     #[test]
     fn devices_get_time_to_return_after_a_failover_and_a_lost_connection() {
-        let (mut t, mut now) = (Connected::default(), Instant::now());
+        let mut t = Connected::default();
+        let mut now = Instant::now();
         t.follow(Some(&record()), me(), now);
         assert!(!t.is_complete(now + RETURN_TIMEOUT / 2));
         for (session, end, returns) in [
@@ -713,7 +719,8 @@ mod tests {
     #[test]
     fn another_client_is_refused_until_the_one_before_is_over() {
         let now = Instant::now();
-        let (mut t, v) = (connected(&[(1, "a")]), held_by(Some("a")));
+        let mut t = connected(&[(1, "a")]);
+        let v = held_by(Some("a"));
         t.follow(Some(&v), me(), now);
         assert_eq!(t.refusal(&v, "a", now), None);
         assert!(t.refusal(&v, "b", now).is_some_and(|why| why.contains("attached by a")));

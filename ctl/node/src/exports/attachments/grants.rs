@@ -68,7 +68,8 @@ pub(crate) async fn fence(
 
 /// Ends each pair of which a host stays away. A service ends its pairs by itself.
 pub(super) async fn end_lapsed_pairs(attachments: &Arc<Attachments>) {
-    let (state, by) = (attachments.cluster.state(), attachments.cluster.me());
+    let state = attachments.cluster.state();
+    let by = attachments.cluster.me();
     let paired = state.volumes.values().filter(|it| it.pair().is_some() && it.primary == Some(by));
     for record in paired.filter(|it| !state.is_migrating(it.id)) {
         let is_served = attachments.volumes.serves(record.id) == Some(true);
@@ -98,7 +99,8 @@ mod tests {
     fn the_host_of_a_pair_that_is_absent_for_a_served_minute_lapses() {
         let grants = Some(Grants { writers: vec!["a".into(), "b".into()], ..Grants::default() });
         let tenure = Some(Tenure { lent: Some(2), ..tenure(1, Some("a")) });
-        let (record, begun) = (VolumeRecord { grants, tenure, ..record() }, Instant::now());
+        let record = VolumeRecord { grants, tenure, ..record() };
+        let begun = Instant::now();
         for (present, absent) in [("a", "b"), ("b", "a"), ("c", "b")] {
             let mut connected = Connected::default();
             connected.add(ClientKey(1), ClientConnection::new(present.into(), None, true));

@@ -63,8 +63,10 @@ impl Metrics {
         if let Some((_, text)) = kept.last.as_ref().filter(|(made, _)| made.elapsed() < CACHE_AGE_MAX) {
             return Ok(Arc::clone(text));
         }
-        let (mut sheet, state) = (Sheet::default(), cluster.state());
-        let (own, counts) = (operations.own_replicas(), cluster.control.counts());
+        let mut sheet = Sheet::default();
+        let state = cluster.state();
+        let own = operations.own_replicas();
+        let counts = cluster.control.counts();
         of_node::fill(&mut sheet, cluster, &state, &own, &counts);
         of_health::fill(&mut sheet, &state, cluster.has_service_lease());
         kept.events.fill(&mut sheet, events);

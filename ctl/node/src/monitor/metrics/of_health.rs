@@ -64,8 +64,10 @@ mod tests {
                 .iter()
                 .find_map(|name| state.finding_key(kind, name, Some("n2")));
             state.findings.open = vec![OpenFinding::new(key.unwrap(), String::new(), "", "")];
-            let (label, level) = (format!("kind=\"{}\"", kind.word()), kind.severity() as u8 - 1);
-            let (current, cut_off) = (text(&state, true), text(&state, false));
+            let label = format!("kind=\"{}\"", kind.word());
+            let level = kind.severity() as u8 - 1;
+            let current = text(&state, true);
+            let cut_off = text(&state, false);
             assert!(current.contains(&label) && current.contains(&format!("health{{node=\"n1\"}} {level}")));
             assert!(!cut_off.contains(&label) && cut_off.contains("kind=\"no_quorum\""), "{cut_off}");
         }

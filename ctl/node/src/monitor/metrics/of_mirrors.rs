@@ -6,8 +6,10 @@ use blkrepl_api::word;
 use super::sheet::Sheet;
 
 pub(super) fn fill(sheet: &mut Sheet, view: &MirrorView) {
-    let (mirror, link) = (("mirror", view.name.as_str()), &view.link);
-    let (labels, role) = (&[mirror], word(view.role));
+    let mirror = ("mirror", view.name.as_str());
+    let link = &view.link;
+    let labels = &[mirror];
+    let role = word(view.role);
     sheet.flag("mirror_role", &[mirror, ("role", &role)], true, "1 for this site's role in the mirror.");
     sheet.flag("mirror_paused", labels, view.is_paused, "1 if an operator has paused the mirror.");
     if let Some(age) = view.age_s() {

@@ -65,10 +65,8 @@ fn target(sheet: &mut Sheet, labels: Labels<'_>, target: &TargetStatus) {
         let help = "Age of the newest whole backup in the target.";
         sheet.gauge("backup_target_age_seconds", labels, last.age_s as f64, help);
         if let Some(proven) = target.holding.proven {
-            let (age, help) = (
-                (last.time + last.age_s).saturating_sub(proven),
-                "Time since all files of that backup were read.",
-            );
+            let age = (last.time + last.age_s).saturating_sub(proven);
+            let help = "Time since all files of that backup were read.";
             sheet.gauge("backup_target_proven_age_seconds", labels, age as f64, help);
         }
     }
@@ -113,7 +111,8 @@ mod tests {
             "unprotected 0.0",
         ];
         assert_eq!(series(&view), all);
-        (view.snapshots.as_mut().unwrap().points, view.backup) = (None, None);
+        view.snapshots.as_mut().unwrap().points = None;
+        view.backup = None;
         assert_eq!(series(&view), [all[8], "unprotected 1.0"]);
     }
 }

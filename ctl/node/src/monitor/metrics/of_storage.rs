@@ -8,7 +8,8 @@ use super::sheet::Sheet;
 
 pub(super) fn fill(sheet: &mut Sheet, state: &ClusterState, capacity: &Capacity) {
     for storage in &capacity.storage {
-        let (pool, kind) = (storage.pool.as_deref().unwrap_or_default(), word(storage.kind));
+        let pool = storage.pool.as_deref().unwrap_or_default();
+        let kind = word(storage.kind);
         let labels = &[("pool", pool), ("kind", &kind), ("path", &escaped(&storage.path))];
         sheet.flag(
             "storage_usable",

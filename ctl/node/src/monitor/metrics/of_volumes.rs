@@ -48,9 +48,11 @@ pub(super) fn fill(
     counts: &Counts,
     totals: &mut StageTotals,
 ) {
-    let (me, my_name) = (cluster.me(), cluster.config.name.as_str());
+    let me = cluster.me();
+    let my_name = cluster.config.name.as_str();
     let answers = BTreeMap::from([(me.node, own)]);
-    let (voters, now) = (BTreeSet::new(), wall_seconds());
+    let voters = BTreeSet::new();
+    let now = wall_seconds();
     let gathered = Gathered { state, me, my_name, leader: None, voters, answers, now };
     if !state.mirrors.is_empty() {
         gathered
@@ -61,7 +63,8 @@ pub(super) fn fill(
     }
     let mut running = Vec::new();
     for record in state.volumes.values() {
-        let (volume, view) = (("volume", record.name.as_str()), gathered.volume(record));
+        let volume = ("volume", record.name.as_str());
+        let view = gathered.volume(record);
         whole(sheet, volume, &view);
         super::of_protection::fill(sheet, &view);
         let Some(here) = view.replicas.iter().find(|replica| replica.node == my_name) else { continue };
@@ -184,7 +187,8 @@ fn requests(sheet: &mut Sheet, volume: VolumeLabel<'_>, meters: &Meters) {
 
 fn stages(sheet: &mut Sheet, volume: VolumeLabel<'_>, meters: &Meters) {
     for (stage, op, histogram) in STAGES {
-        let (all, labels) = (histogram(meters).read(), &[volume, ("stage", stage), ("op", op)]);
+        let all = histogram(meters).read();
+        let labels = &[volume, ("stage", stage), ("op", op)];
         if all.count() > 0 {
             let help = "Time that a replica has spent in a stage, added up.";
             sheet.counter("replica_stage_seconds", labels, seconds(all.sum_ns), help);

@@ -58,7 +58,8 @@ impl History {
         }
         self.times.push_back(at);
         let loads = self.meter.read(status, at);
-        let (mut earlier, mut any_new) = (std::mem::take(&mut self.volumes), false);
+        let mut earlier = std::mem::take(&mut self.volumes);
+        let mut any_new = false;
         for volume in &status.volumes {
             let (before, mut curve) = earlier.remove(&volume.id).unwrap_or_default();
             let new_primary = before.is_some() && volume.primary.is_some() && before != volume.primary;
@@ -76,7 +77,8 @@ impl History {
             None => &mut self.all,
         };
         if curve.json.is_none() {
-            let (now, now_ms) = (Instant::now(), wall_ms());
+            let now = Instant::now();
+            let now_ms = wall_ms();
             let shown = |(point, at): (&Point, &Instant)| {
                 let age_ms = u64::try_from(now.saturating_duration_since(*at).as_millis());
                 let figures = point.load.map_or([None; 8], |load| load.figures());
@@ -116,7 +118,9 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept_with_its_failover_and_a_deleted_volume_is_forgotten() {
-        let (mut history, mut status, start) = (History::default(), cluster(2), Instant::now());
+        let mut history = History::default();
+        let mut status = cluster(2);
+        let start = Instant::now();
         for step in 0..400 {
             if step == 390 {
                 fail_over(&mut status);

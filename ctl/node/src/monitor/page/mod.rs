@@ -73,12 +73,16 @@ impl Page {
         operations: Arc<Operations>,
         log: Arc<EventLog>,
     ) {
-        let (mut meter, mut journal, mut seen) = (Meter::default(), Journal::default(), 0);
-        let (mut due, mut last_entry) = (Instant::now(), 0);
+        let mut meter = Meter::default();
+        let mut journal = Journal::default();
+        let mut seen = 0;
+        let mut due = Instant::now();
+        let mut last_entry = 0;
         loop {
             let mut status = status(&operations).await;
             status.services.iter_mut().for_each(clean_service);
-            let (at, time_ms) = (Instant::now(), wall_ms());
+            let at = Instant::now();
+            let time_ms = wall_ms();
             if at >= due {
                 self.history().sample(&status, at.into_std());
                 due = (due + history::STEP).max(at + history::STEP / 2);

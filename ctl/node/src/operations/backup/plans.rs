@@ -24,7 +24,10 @@ use crate::operations::snapshot::freeze::service_of;
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) -> Result<Done, Refusal> {
-    let (cluster, state, name, spec) = (&ops.cluster, ops.state(), &request.name, &request.plan);
+    let cluster = &ops.cluster;
+    let state = ops.state();
+    let name = &request.name;
+    let spec = &request.plan;
     check_level(&state, Level::PLANS, "run backups by a plan")?;
     spec.check()?;
     let PlanSpec { service, volumes, labels, settings } = spec.clone();
@@ -33,7 +36,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     if settings.freeze {
         volumes.iter().try_for_each(|volume| service_of(&state, &volume.name).map(drop))?;
     }
-    let (volumes, to) = (volumes.iter().map(|volume| volume.id).collect(), settings.to.clone());
+    let volumes = volumes.iter().map(|volume| volume.id).collect();
+    let to = settings.to.clone();
     let plan = BackupPlan { service, volumes, labels, settings, mark: String::new(), trouble: None };
     let op = |mark| ClusterOp::Plan(PlanOp::Set(name.clone(), Box::new(BackupPlan { mark, ..plan.clone() })));
     cluster.judge(op(String::new()))?;
@@ -41,8 +45,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     let mark = match state.plans.by_name.get(name).filter(|old| old.settings.to == to && !request.replaced) {
         Some(old) => old.mark.clone(),
         None => {
-            let (owner, if_taken) =
-                (state.cluster.map_or(0, |id| id.0), if_taken(&state, &plan, request.replaced));
+            let owner = state.cluster.map_or(0, |id| id.0);
+            let if_taken = if_taken(&state, &plan, request.replaced);
             at_target(&to, move |dir| backup_target::claim(dir, owner, if_taken)).await?
         }
     };
@@ -81,7 +85,8 @@ async fn reach(cluster: &Arc<Cluster>, state: &ClusterState, plan: &str) -> Stri
         nodes.map(|node| (node.name.clone(), node.id, calls::FindTarget { plan: plan.into() })).collect();
     let mut answers = cluster.call_all(calls, TARGET_TIMEOUT / 4).await;
     answers.sort_by(|one, other| one.0.cmp(&other.0));
-    let (mut able, mut text) = (Vec::new(), String::new());
+    let mut able = Vec::new();
+    let mut text = String::new();
     for (node, answer) in answers {
         match answer {
             Ok(()) => able.push(node),
@@ -100,7 +105,8 @@ async fn at_target<T: Send + 'static>(
     to: &str,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let ((answer, answered), dir) = (tokio::sync::oneshot::channel(), to.to_owned());
+    let (answer, answered) = tokio::sync::oneshot::channel();
+    let dir = to.to_owned();
     std::thread::Builder::new()
         .spawn(move || drop(answer.send(work(Path::new(&dir)))))
         .map_err(Refusal::failed)?;

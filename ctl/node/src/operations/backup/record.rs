@@ -17,7 +17,8 @@ use crate::operations::outcome::done;
 const TEXT_CHARS_MAX: usize = 1000;
 
 pub(crate) async fn record(cluster: &Cluster, request: &BackupRecord) -> Result<Done, Refusal> {
-    let (state, name) = (cluster.state(), &request.volume);
+    let state = cluster.state();
+    let name = &request.volume;
     let record = find_volume(&state, name)?;
     record.check_not_retired()?;
     let volume = record.id;
@@ -56,7 +57,9 @@ pub(crate) async fn found(cluster: &Cluster, request: &BackupFound) -> Result<Do
 }
 
 pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<Done, Refusal> {
-    let (state, name, place) = (cluster.state(), &request.volume, request.place.as_deref().map(place_of));
+    let state = cluster.state();
+    let name = &request.volume;
+    let place = request.place.as_deref().map(place_of);
     let record = find_volume(&state, name)?;
     check_level(&state, Level::SNAPSHOTS, "record backups")?;
     let targets = BackupStatus::of(&state, record, 0).map(|status| status.targets).unwrap_or_default();
@@ -67,7 +70,8 @@ pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<
              another directory"
         )));
     }
-    let (volume, mut which) = (record.id, name.clone());
+    let volume = record.id;
+    let mut which = name.clone();
     // Submit the command even if this node's state has no record: that state may be out of date.
     let mut op = BackupOp::Forget { volume };
     if let Some(place) = place {

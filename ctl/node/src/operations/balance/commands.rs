@@ -57,7 +57,8 @@ impl<'a> Turn<'a> {
 
     /// Begins the next round of a plan.
     async fn begin(&mut self, state: &Arc<ClusterState>, mut steps: Vec<Step>) -> Option<Done> {
-        let (mut volumes, begun) = (BTreeSet::new(), Instant::now());
+        let mut volumes = BTreeSet::new();
+        let begun = Instant::now();
         steps.retain(|step| volumes.insert(step.volume) && state.volumes[&step.volume].relocation.is_none());
         for round in steps.chunks(ROUND_MAX) {
             let job = |step: &Step| relocation::begin(Arc::clone(self.ops), Arc::clone(state), step.clone());
@@ -108,7 +109,8 @@ fn would(state: &ClusterState, steps: &[Step], primaries: &[(VolumeId, NodeId)])
 }
 
 pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Result<Done, Refusal> {
-    let (mut turn, only_primaries) = (Turn::new(ops, request.dry_run)?, request.primaries);
+    let mut turn = Turn::new(ops, request.dry_run)?;
+    let only_primaries = request.primaries;
     if !only_primaries && let Some(progress) = turn.advance().await {
         return Ok(progress);
     }
@@ -139,7 +141,8 @@ pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Res
         return Ok(progress);
     }
     let job = |(id, to)| {
-        let (ops, record) = (Arc::clone(ops), state.volumes[&id].clone());
+        let ops = Arc::clone(ops);
+        let record = state.volumes[&id].clone();
         record.primary.map(|primary| async move { replicas::hand_over(&ops, &record, primary, to).await })
     };
     let moved = batch::run(Instant::now(), primaries.into_iter().filter_map(job).collect()).await;
@@ -152,13 +155,15 @@ pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Res
 
 pub(crate) async fn empty_node(ops: &Arc<Operations>, request: &NodeEmpty) -> Result<Done, Refusal> {
     let NodeEmpty { node: name, into, dry_run } = request;
-    let (turn, node) = (Turn::new(ops, *dry_run)?, find_node(&ops.state(), name)?);
+    let turn = Turn::new(ops, *dry_run)?;
+    let node = find_node(&ops.state(), name)?;
     let text = format!("{name} has no replica, and gets none until `blkrepl node undrain {name}`");
     empty(turn, move |place| place.0 == node, into.clone(), Some(node), text).await
 }
 
 pub(crate) async fn empty_pool(ops: &Arc<Operations>, request: &PoolEmpty) -> Result<Done, Refusal> {
-    let (PoolEmpty { pool, nodes: names, into, dry_run }, state) = (request.clone(), ops.state());
+    let PoolEmpty { pool, nodes: names, into, dry_run } = request.clone();
+    let state = ops.state();
     let turn = Turn::new(ops, dry_run)?;
     let nodes = names.iter().map(|name| find_node(&state, name.trim())).collect::<Result<Vec<_>, _>>()?;
     check_pool(&state, &pool, None)?;
@@ -195,7 +200,8 @@ async fn empty(
     if let Some(progress) = turn.advance().await {
         return Ok(progress);
     }
-    let (survey, pool) = (Survey::now(turn.ops).await, into.clone());
+    let survey = Survey::now(turn.ops).await;
+    let pool = into.clone();
     let state = Arc::clone(&survey.state);
     survey.check_answered(drains)?;
     let (stuck, steps) =

@@ -26,7 +26,8 @@ const ADOPT_INTERVAL: Duration = Duration::from_secs(5);
 /// A step in words.
 pub(super) fn describe(state: &ClusterState, Step { volume, from, to: (to, pool) }: &Step) -> String {
     let pool = pool.as_ref().map(|pool| format!(", pool {pool}")).unwrap_or_default();
-    let (from, to) = (state.node_label(*from), state.node_label(*to));
+    let from = state.node_label(*from);
+    let to = state.node_label(*to);
     format!("the replica of {} from {from} to {to}{pool}", state.volumes[volume].name)
 }
 
@@ -36,7 +37,8 @@ pub(super) async fn begin(
     state: Arc<ClusterState>,
     step: Step,
 ) -> Result<Done, Refusal> {
-    let (record, Step { volume, from, to: (to, pool) }) = (&state.volumes[&step.volume], step.clone());
+    let record = &state.volumes[&step.volume];
+    let Step { volume, from, to: (to, pool) } = step.clone();
     check_sound(&ops, &status_of_members(&ops, &[record]).await, record, &state.node_label(from)).await?;
     let wish = Wish { disk: None, pool: pool.as_deref() };
     let placing =
@@ -71,8 +73,10 @@ async fn check_sound(
 pub(super) async fn advance(ops: &Arc<Operations>, records: &[&VolumeRecord]) -> Vec<Result<Done, Refusal>> {
     let status = Arc::new(status_of_members(ops, records).await);
     let job = |record: &&VolumeRecord| {
-        let (ops, status, relocation, record) =
-            (Arc::clone(ops), Arc::clone(&status), record.relocation?, (*record).clone());
+        let ops = Arc::clone(ops);
+        let status = Arc::clone(&status);
+        let relocation = record.relocation?;
+        let record = (*record).clone();
         Some(async move { advance_one(&ops, &status, &record, relocation).await })
     };
     batch::run(Instant::now(), records.iter().filter_map(job).collect()).await
@@ -84,7 +88,8 @@ async fn advance_one(
     record: &VolumeRecord,
     relocation: Relocation,
 ) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &record.name);
+    let state = ops.state();
+    let name = &record.name;
     let [from, to] = [relocation.from, relocation.to].map(|node| state.node_label(node));
     let told = |text| Ok(done(&ops.cluster, record.id, text));
     let Some(view) = status.volumes.iter().find(|view| view.name == *name && view.epoch == record.epoch.0)
@@ -122,7 +127,8 @@ pub(crate) async fn finish_abandoned(ops: Arc<Operations>) {
     let mut seen = BTreeSet::new();
     loop {
         sleep(ADOPT_INTERVAL).await;
-        let (state, leads) = (ops.state(), ops.cluster.leads());
+        let state = ops.state();
+        let leads = ops.cluster.leads();
         let mut moving = Vec::from_iter(state.volumes.values().filter(|it| leads && it.relocation.is_some()));
         let before = std::mem::replace(&mut seen, moving.iter().map(|it| (it.id, it.epoch)).collect());
         moving.retain(|it| before.contains(&(it.id, it.epoch)) && state.services.maintenance.is_none());

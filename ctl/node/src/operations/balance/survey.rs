@@ -26,7 +26,9 @@ impl Survey {
         let state = ops.state();
         let nodes = state.nodes.values().filter(|node| node.kind == NodeKind::Data).map(|node| node.id);
         let mut silent = Vec::from_iter(nodes.filter(|node| state.does_full_part(*node)));
-        let (mut rooms, mut data, mut on_devices) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let mut rooms = BTreeMap::new();
+        let mut data = BTreeMap::new();
+        let mut on_devices = BTreeSet::new();
         for (node, all) in pools::measure(ops, &silent, state.applied).await {
             silent.retain(|other| *other != node);
             for (pool, room) in all.into_iter().filter_map(|storage| Some((storage.pool, storage.room?))) {

@@ -22,7 +22,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
     let mut states = ops.cluster.control.cluster_state();
     loop {
         sleep(POLL_INTERVAL).await;
-        let (state, me) = (Arc::clone(&states.borrow_and_update()), ops.cluster.me());
+        let state = Arc::clone(&states.borrow_and_update());
+        let me = ops.cluster.me();
         let is_wanted = |it: &&VolumeRecord| it.follows_writer && state.node_of_writer(it) == Some(me.node);
         tries.retain(|id, (at, _)| {
             state.volumes.get(id).filter(is_wanted).is_some() && at.elapsed() < RETRY_INTERVAL.1
@@ -37,7 +38,9 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         }
         due.retain(|it| tries.get(&it.id).is_none_or(|(at, pause)| at.elapsed() >= *pause));
         let job = |record: &VolumeRecord| {
-            let (ops, primary, record) = (Arc::clone(&ops), record.primary?, record.clone());
+            let ops = Arc::clone(&ops);
+            let primary = record.primary?;
+            let record = record.clone();
             let pause = tries.get(&record.id).map_or(RETRY_INTERVAL.0, |(_, pause)| *pause * 2);
             tries.insert(record.id, (Instant::now(), pause));
             Some(async move { do_move(&ops, &record, primary, me.node).await })

@@ -32,8 +32,10 @@ const TRIES_MAX: usize = 10;
 
 /// Starts and interrupts the jobs, until the task is dropped.
 pub(crate) async fn follow(ops: Arc<Operations>) {
-    let (mut states, mut before) = (ops.cluster.control.cluster_state(), Arc::new(ClusterState::default()));
-    let (mut running, mut tasks) = (BTreeMap::<VolumeId, Interrupt>::new(), JoinSet::new());
+    let mut states = ops.cluster.control.cluster_state();
+    let mut before = Arc::new(ClusterState::default());
+    let mut running = BTreeMap::<VolumeId, Interrupt>::new();
+    let mut tasks = JoinSet::new();
     let mut ended = None;
     loop {
         let state = Arc::clone(&states.borrow_and_update());
@@ -59,7 +61,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
 }
 
 async fn run(ops: Arc<Operations>, id: VolumeId, interrupt: Interrupt) -> VolumeId {
-    let (mut tries, mut last) = (0, None);
+    let mut tries = 0;
+    let mut last = None;
     while let Some(record) = ops.state().volumes.get(&id).filter(|_| !interrupt.is_set()).cloned()
         && let Some(job) = record.copy_job()
     {
@@ -86,7 +89,8 @@ async fn step(
     job: &CopyJob,
     interrupt: &Interrupt,
 ) -> Result<(), Refusal> {
-    let (id, lineage) = (record.id, record.lineage.to_string());
+    let id = record.id;
+    let lineage = record.lineage.to_string();
     let mut job = CopyJob {
         done_bytes: if job.lineage == lineage { job.done_bytes } else { 0 },
         lineage,
@@ -97,11 +101,13 @@ async fn step(
         drop_snapshot(ops, id, &job).await;
         return finish(ops, record, interrupt).await;
     }
-    let (state, gone) = (ops.state(), || RefusalKind::NotFound.with("its source was deleted or evicted"));
+    let state = ops.state();
+    let gone = || RefusalKind::NotFound.with("its source was deleted or evicted");
     let source = source_of(&state, &job).ok_or_else(gone)?;
     if job.point.is_none() {
         job.point = Some(PointId(id.0));
-        let (volumes, name) = (vec![source.name.clone()], format!("clone-{:.8}", id.to_string()));
+        let volumes = vec![source.name.clone()];
+        let name = format!("clone-{:.8}", id.to_string());
         let request = SnapshotCreate { volumes, name, pin: true, id: job.point, ..SnapshotCreate::default() };
         while snapshot::create(ops, &request).await?.again {
             sleep(RETRY_INTERVAL / 10).await;
@@ -115,8 +121,10 @@ async fn step(
     if point.size > record.geometry.size() {
         return Err(Refusal::invalid("its source has grown meanwhile"));
     }
-    let (ops, record, source, interrupt) =
-        (Arc::clone(ops), record.clone(), source.name.clone(), interrupt.clone());
+    let ops = Arc::clone(ops);
+    let record = record.clone();
+    let source = source.name.clone();
+    let interrupt = interrupt.clone();
     let copied = task::spawn_blocking(move || copy(&ops, &record, &job, (&source, &point), &interrupt)).await;
     copied.map_err(Refusal::failed)?.map_err(|error| format!("{error:#}").into())
 }
@@ -128,11 +136,12 @@ fn copy(
     (source, point): (&str, &PointView),
     interrupt: &Interrupt,
 ) -> anyhow::Result<()> {
-    let (admin, size) = (Admin::new(ops.config.admin.clone()), record.geometry.size());
+    let admin = Admin::new(ops.config.admin.clone());
+    let size = record.geometry.size();
     let mut reader = PointReader::open(&admin, source, point, None, interrupt)?;
     reader.skip_to(job.done_bytes);
-    let (mut writer, mut recorded) =
-        (VolumeWriter::to_fill(&admin, &export_of(record), size, interrupt)?, Instant::now());
+    let mut writer = VolumeWriter::to_fill(&admin, &export_of(record), size, interrupt)?;
+    let mut recorded = Instant::now();
     let reach =
         |done_bytes| Handle::current().block_on(note(ops, record.id, CopyJob { done_bytes, ..job.clone() }));
     while let Some(run) = reader.next_run()? {
@@ -149,13 +158,15 @@ fn copy(
 
 async fn finish(ops: &Arc<Operations>, record: &VolumeRecord, interrupt: &Interrupt) -> Result<(), Refusal> {
     let fill = record.fill.clone().map(|fill| Fill { is_finished: true, job: None, ..fill });
-    let (volume, unfinished) = (record.name.clone(), fill.as_ref().map(|fill| fill.source));
+    let volume = record.name.clone();
+    let unfinished = fill.as_ref().map(|fill| fill.source);
     let request = VolumeFill { volume, id: record.id.to_string(), unfinished, fill, fill_bytes: None };
     let result = fill::set(ops, &request).await;
     if result.as_ref().is_err_and(|why| why.kind == RefusalKind::InUse) {
         // After a restart, this node's own attachment lasts a minute, unless it comes back and leaves.
-        let (admin, export, interrupt) =
-            (Admin::new(ops.config.admin.clone()), export_of(record), interrupt.clone());
+        let admin = Admin::new(ops.config.admin.clone());
+        let export = export_of(record);
+        let interrupt = interrupt.clone();
         let _ends_by_itself =
             task::spawn_blocking(move || VolumeWriter::open(&admin, &export, &interrupt).is_ok()).await;
     }

@@ -60,7 +60,8 @@ async fn with_job(
         )));
     }
     let blank = source.life.blank || job.point.is_some_and(|id| source.life.blank_snapshots.contains(&id));
-    let (what, job) = (copy_of(from), Some(Box::new(job)));
+    let what = copy_of(from);
+    let job = Some(Box::new(job));
     Ok(VolumeCreate {
         size: request.size.max(size),
         blank,
@@ -77,7 +78,9 @@ async fn join(
     from: &str,
     new: Option<Fill>,
 ) -> Result<Option<Done>, Refusal> {
-    let (state, name, source) = (ops.state(), &wanted.volume, new.as_ref().map(|fill| fill.source));
+    let state = ops.state();
+    let name = &wanted.volume;
+    let source = new.as_ref().map(|fill| fill.source);
     let Ok(record) = find_volume(&state, name) else { return Ok(None) };
     let is_own = |fill: &&Fill| match source {
         Some(source) => fill.source == source && (!fill.is_finished || wanted.if_missing),

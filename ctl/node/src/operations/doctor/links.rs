@@ -32,12 +32,16 @@ const PROBES_MAX: usize = 8;
 
 /// Probes the links, and returns them sorted by node id. A probe that takes too long is left out.
 pub(super) async fn look(ops: &Arc<Operations>) -> Vec<LinkFacts> {
-    let (state, voters, me) = (ops.state(), ops.cluster.control.voters(), ops.config.id);
+    let state = ops.state();
+    let voters = ops.cluster.control.voters();
+    let me = ops.config.id;
     let shares = |id| state.volumes.values().any(|v| v.replica(id).is_some() && v.replica(me).is_some());
     let works_with = |id| id != me && (voters.contains(&id) || voters.contains(&me) || shares(id));
-    let (mut tried, turns) = (JoinSet::new(), Arc::new(Semaphore::new(PROBES_MAX)));
+    let mut tried = JoinSet::new();
+    let turns = Arc::new(Semaphore::new(PROBES_MAX));
     for other in state.nodes.values().filter(|other| works_with(other.id)).cloned() {
-        let (node, turns) = (Arc::clone(ops), Arc::clone(&turns));
+        let node = Arc::clone(ops);
+        let turns = Arc::clone(&turns);
         tried.spawn(timeout(EXAMINATION_TIMEOUT, async move {
             let _turn = turns.acquire().await;
             (other.id, paths(&node.cluster, other).await)

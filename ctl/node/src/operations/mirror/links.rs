@@ -37,7 +37,8 @@ impl Sighting {
 impl Links {
     /// The age of the recovery point that a mirror's record dates to `time`.
     pub(super) fn age(&self, mirror: u128, time: u64) -> RecoveryAge {
-        let (mut seen, now) = (lock(&self.1), Instant::now());
+        let mut seen = lock(&self.1);
+        let now = Instant::now();
         let known = seen.get(&mirror).copied().filter(|known| known.time == time);
         let sighting = known.unwrap_or_else(|| Sighting::first(time, wall_seconds(), now));
         seen.insert(mirror, sighting);
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_recovery_point_ages_with_the_time_that_passes_whatever_the_wall_clock_says() {
-        let (links, time) = (Links::default(), wall_seconds() - 100);
+        let links = Links::default();
+        let time = wall_seconds() - 100;
         let seen = Instant::now().checked_sub(Duration::from_secs(5)).unwrap();
         // The wall clock has stepped by 95 s since the node saw the point.
         lock(&links.1).insert(1, Sighting::first(time, time + 1, seen));

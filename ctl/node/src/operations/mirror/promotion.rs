@@ -175,7 +175,9 @@ async fn damage(
     mirror: &Mirror,
     other: Option<&OtherState>,
 ) -> Result<String, Refusal> {
-    let (state, name, end) = (ops.state(), &request.mirror, Instant::now() + CHECK_TIMEOUT);
+    let state = ops.state();
+    let name = &request.mirror;
+    let end = Instant::now() + CHECK_TIMEOUT;
     let id = other.map(|other| other.chosen.id).or(mirror.recovery.map(|recovery| recovery.point));
     let Some(id) = id.filter(|_| state.level >= Level::STORE_2) else { return Ok(String::new()) };
     let mut lost = Vec::new();

@@ -32,7 +32,9 @@ pub(super) async fn provide(
             .await
             .map(|()| Some(volume.id));
     }
-    let (volume, size, offer) = (&wanted.name, wanted.size, mirror.offer_for(wanted.key));
+    let volume = &wanted.name;
+    let size = wanted.size;
+    let offer = mirror.offer_for(wanted.key);
     let by_hand = |volume: &str| {
         format!("`blkrepl volume create {volume} --size {size} --label {OFFER_LABEL}={offer}`")
     };

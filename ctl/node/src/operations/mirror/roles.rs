@@ -70,7 +70,8 @@ async fn services_to_stop(
     state: &ClusterState,
     mirror: &Mirror,
 ) -> Result<String, Refusal> {
-    let (mut idle, mut names) = (volumes_of(state, mirror), Vec::new());
+    let mut idle = volumes_of(state, mirror);
+    let mut names = Vec::new();
     for (name, service) in state.services_on(mirror).filter(|(_, service)| service.run.is_some()) {
         let name = base_name(name);
         state.services.check_no_maintenance()?;
@@ -93,7 +94,8 @@ async fn services_to_stop(
 }
 
 pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     match (mirror.role, request.cancel) {
         (Role::Leaving { .. }, true) => {
@@ -118,7 +120,8 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
         (Role::Source, false) => {}
         (role, false) => return Err(wrong_role(name, role, &format!("see `blkrepl mirror show {name}`"))),
     }
-    let (mut view, begun) = (view_of(ops, name).await?, Instant::now());
+    let mut view = view_of(ops, name).await?;
+    let begun = Instant::now();
     let is_barred = |view: &MirrorView| !request.despite_services && !view.service_warnings().is_empty();
     while is_barred(&view) && begun.elapsed() < NEWS_TIMEOUT {
         tokio::time::sleep(NEWS_INTERVAL).await;
@@ -148,7 +151,8 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
 }
 
 pub(crate) async fn follow(ops: &Arc<Operations>, request: &MirrorFollow) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     match mirror.role {
         Role::Superseded => {}
@@ -194,8 +198,8 @@ async fn give_up_recovery(
     mirror: &Mirror,
 ) -> Result<Done, Refusal> {
     check_level(&ops.state(), Level::MIRROR_CHOICES, "let a standby follow a source with older data")?;
-    let (states, recovery) =
-        (whole_states(ops, mirror).await?, mirror.recovery.map(|recovery| recovery.point));
+    let states = whole_states(ops, mirror).await?;
+    let recovery = mirror.recovery.map(|recovery| recovery.point);
     let point = states.iter().find(|point| Some(point.id) == recovery);
     let point =
         point.ok_or_else(|| RefusalKind::NotInSync.with("the recovery point has changed; try again"))?;
@@ -233,7 +237,8 @@ async fn fate_of_standby(ops: &Arc<Operations>, mirror: &Mirror, is_lost: bool) 
 }
 
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &MirrorDelete) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     let content = match mirror.role {
         role @ Role::Leaving { .. } => return Err(in_switch(name, role)),

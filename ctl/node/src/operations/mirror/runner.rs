@@ -51,15 +51,17 @@ enum Duty {
 
 /// Keeps a task for each duty that this node has. Runs until the task is dropped.
 pub(crate) async fn follow(ops: Arc<Operations>) {
-    let (mut states, mut tasks, mut running) =
-        (ops.cluster.control.cluster_state(), JoinSet::new(), BTreeMap::new());
+    let mut states = ops.cluster.control.cluster_state();
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::new();
     while states.wait_for(|state| !state.mirrors.is_empty()).await.is_ok() {
         while tasks.try_join_next().is_some() {}
         running.retain(|_, task: &mut tokio::task::AbortHandle| !task.is_finished());
         let state = ops.state();
         ops.links.watch(&state);
         for mirror in state.mirrors.values() {
-            let (ops, id) = (&ops, mirror.id);
+            let ops = &ops;
+            let id = mirror.id;
             if rank(&state, mirror, ops.config.id).is_some() {
                 running
                     .entry((id, Duty::Dial))
@@ -189,10 +191,13 @@ async fn run(
     key: Fingerprint,
     knock: Option<Knock>,
 ) -> (Trouble, bool) {
-    let (site, runtime) = (NodeSite::new(ops, id), tokio::runtime::Handle::current());
-    let ((begins, begun), (ends, mut ended)) = (oneshot::channel(), oneshot::channel());
+    let site = NodeSite::new(ops, id);
+    let runtime = tokio::runtime::Handle::current();
+    let (begins, begun) = oneshot::channel();
+    let (ends, mut ended) = oneshot::channel();
     let started = TcpLink::new(stream, ops, id).and_then(|mut link| {
-        let (closer, congestion) = (Closer(link.socket().try_clone()?), link.congestion());
+        let closer = Closer(link.socket().try_clone()?);
+        let congestion = link.congestion();
         let session = move || {
             let begins = |number| _ = begins.send(number);
             let _unheard = ends.send(match knock {
@@ -238,7 +243,8 @@ async fn run(
 
 fn note_beginning(ops: &Operations, id: u128, number: u64, congestion: Option<String>) {
     let was_down = ops.links.of(id, |link| {
-        (link.session, link.congestion) = (link.session.max(Some(number)), congestion);
+        link.session = link.session.max(Some(number));
+        link.congestion = congestion;
         link.failure.take().is_some() || link.report.heard.is_none()
     });
     if let Some((name, _)) = ops.state().mirror_by_id(id).filter(|_| was_down) {

@@ -98,7 +98,8 @@ async fn make(
 }
 
 pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     check_able(&state)?;
     let MirrorCreate { every_s, alert_after_s, rate, .. } = *request;
     let rate = rate.filter(|rate| *rate > 0);
@@ -113,14 +114,16 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
             && old.roster.service == request.service
     };
     if let Some(old) = state.mirrors.get(name).filter(is_unjoined) {
-        let (every_s, rate) = (Some(every_s), rate.or(Some(0)));
+        let every_s = Some(every_s);
+        let rate = rate.or(Some(0));
         let adjustment = Adjustment { every_s, alert_after_s, rate, ..Adjustment::default() };
         return commit(&ops.cluster, old.id, Change::Adjust(adjustment))
             .await
             .map(|()| Done::of_cluster(text));
     }
     let volumes = free_volumes(&state, name, &names)?;
-    let (id, ids) = (random_id().map_err(Refusal::failed)?, volumes.iter().map(|volume| volume.id).collect());
+    let id = random_id().map_err(Refusal::failed)?;
+    let ids = volumes.iter().map(|volume| volume.id).collect();
     let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: None };
     let mut mirror = Mirror::new(id, ids, settings, far, Role::Source);
     mirror.roster.service.clone_from(&request.service);
@@ -128,7 +131,8 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
 }
 
 pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Result<MirrorInvited, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     let (dials, far_dials) = match (&request.dial[..], &request.addresses[..]) {
         // The present far site has to stay in reach, in case the token is never used.
@@ -139,7 +143,8 @@ pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Resul
         _ => return Err(Refusal::invalid("only one site dials; give either --address or --dial")),
     };
     let view = view_of(ops, name).await?;
-    let (is_for_far_site, far) = (view.link.node.is_some() && !request.replace, view.far_nodes.join(", "));
+    let is_for_far_site = view.link.node.is_some() && !request.replace;
+    let far = view.far_nodes.join(", ");
     let note = (!far.is_empty()).then(|| match is_for_far_site {
         true => format!(
             "The far site ({far}) is connected, so the token admits no other site unless you add --replace"
@@ -171,7 +176,8 @@ pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Resul
 }
 
 pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<Done, Refusal> {
-    let (state, token) = (ops.state(), request.token.parse::<Token>().map_err(Refusal::invalid)?);
+    let state = ops.state();
+    let token = request.token.parse::<Token>().map_err(Refusal::invalid)?;
     let name = &token.name;
     check_able(&state)?;
     if token.nodes.iter().any(|node| state.security.as_ref().is_some_and(|own| own.owner(node.key).is_some()))
@@ -214,7 +220,8 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
             token.volumes.len()
         )));
     }
-    let (ids, role) = (volumes.iter().map(|volume| volume.id).collect(), Role::Standby { has_handed: false });
+    let ids = volumes.iter().map(|volume| volume.id).collect();
+    let role = Role::Standby { has_handed: false };
     let mut mirror = Mirror::new(token.id, ids, token.settings, token.far_site(), role);
     mirror.roster.keys.clone_from(&token.keys);
     for volume in &volumes {
@@ -229,7 +236,9 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
 
 /// Gives the volumes that a request names snapshot space, and then makes them the mirror's.
 async fn set_volumes(ops: &Arc<Operations>, request: &MirrorSet, mirror: &Mirror) -> Result<Done, Refusal> {
-    let (state, name, service) = (ops.state(), &request.mirror, request.service.as_ref());
+    let state = ops.state();
+    let name = &request.mirror;
+    let service = request.service.as_ref();
     check_level(&state, Level::MIRROR_CARE, "change the volumes of a mirror")?;
     let names = named_volumes(&state, request.volumes.as_deref().unwrap_or_default(), service)?;
     check_volumes(&names)?;
@@ -260,7 +269,8 @@ async fn set_volumes(ops: &Arc<Operations>, request: &MirrorSet, mirror: &Mirror
 }
 
 pub(crate) async fn set(ops: &Arc<Operations>, request: &MirrorSet) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     let MirrorSet { every_s, alert_after_s, rate, paused, .. } = *request;
     let dials = request.dial.clone().map(|at| if at.is_empty() { Dials::Never } else { Dials::At(at) });
@@ -279,7 +289,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &MirrorSet) -> Result<Do
     let limit = settings
         .rate
         .map_or_else(|| "without a limit".into(), |rate| format!("at most {} a second", bytes(rate)));
-    let (every, late) = (span(settings.every_s), span(settings.promised_age()));
+    let every = span(settings.every_s);
+    let late = span(settings.promised_age());
     let text = match paused {
         Some(true) => format!("mirror {name} is paused; changes are tracked, and the recovery point ages"),
         Some(false) => format!("mirror {name} goes on"),

@@ -202,7 +202,8 @@ impl Site for NodeSite {
     }
 
     async fn provide(&self, wanted: &OutlinedVolume) -> Result<Option<VolumeId>> {
-        let (id, wanted) = (self.id, wanted.clone());
+        let id = self.id;
+        let wanted = wanted.clone();
         self.run(|ops, _| async move { provide(&ops, id, &wanted).await }).await
     }
 
@@ -219,7 +220,8 @@ impl Site for NodeSite {
 
     async fn points(&self) -> Result<Points> {
         self.run(|ops, volumes| async move {
-            let (known, mut all) = (ops.state().applied, Vec::new());
+            let known = ops.state().applied;
+            let mut all = Vec::new();
             with_space(&ops, &volumes).await?;
             for VolumeRecord { id: volume, .. } in volumes {
                 let (lineage, size, inventory) =
@@ -289,8 +291,10 @@ impl Site for NodeSite {
     }
 
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
-        let (volume, asker) = (self.volumes[volume], self.new_id()?.0);
-        let (mut set, mut next) = (ChangeSet::default(), Some(0));
+        let volume = self.volumes[volume];
+        let asker = self.new_id()?.0;
+        let mut set = ChangeSet::default();
+        let mut next = Some(0);
         while let Some(from) = next {
             let asked = calls::MirrorChanges { volume, asker, since, until, from };
             let (pages, after) = self

@@ -78,7 +78,8 @@ pub(super) async fn keep_content(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
 ) -> Result<(String, RecoveryPoint), Refusal> {
-    let (point, time) = (PointId(random_id().map_err(Refusal::failed)?), wall_seconds());
+    let point = PointId(random_id().map_err(Refusal::failed)?);
+    let time = wall_seconds();
     let request = SnapshotCreate {
         volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
         name: free_name(ops, volumes, &format!("before-join-{}", dated_name(time)), None).await?,

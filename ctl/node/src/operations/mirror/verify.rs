@@ -15,7 +15,8 @@ use crate::events::wall_seconds;
 use crate::operations::Operations;
 
 pub(crate) async fn verify(ops: &Arc<Operations>, request: &MirrorVerify) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
+    let state = ops.state();
+    let name = &request.mirror;
     let mirror = find(&state, name)?;
     check_level(&state, Level::MIRROR_CARE, "compare the sites of a mirror")?;
     if request.stop && !mirror.comparison.as_ref().is_some_and(Comparison::is_running) {

@@ -72,7 +72,8 @@ fn pieces(runs: &[Run], most: u64) -> impl Iterator<Item = (u64, u32)> {
 
 impl NbdVolume {
     pub(super) fn open(primary: &Primary, access: Access) -> Result<Self, Trouble> {
-        let (export, mut why) = (primary.export.clone(), "its primary has no listen.nbd_tcp".to_owned());
+        let export = primary.export.clone();
+        let mut why = "its primary has no listen.nbd_tcp".to_owned();
         for address in &primary.addresses {
             match primary.connect(address, access) {
                 Ok(client) => return Ok(Self { export, client }),
@@ -95,7 +96,9 @@ impl NbdVolume {
 
     /// Carries requests out, several at a time. Returns what they have read, in their order.
     fn all<'a>(&mut self, requests: impl Iterator<Item = Request<'a>>) -> Result<Vec<u8>, Trouble> {
-        let (mut requests, mut answers, mut open) = (requests.peekable(), BTreeMap::new(), 0);
+        let mut requests = requests.peekable();
+        let mut answers = BTreeMap::new();
+        let mut open = 0;
         let mut step = |client: &mut NbdClient| {
             if let Some(request) = requests.next_if(|_| open < IN_FLIGHT_MAX) {
                 open += 1;
@@ -120,9 +123,11 @@ impl Volume for NbdVolume {
     }
 
     async fn holes(&mut self, from: u64) -> Result<(Vec<Run>, u64), Trouble> {
-        let (mut at, mut holes) = (from * BLOCK_LEN, Vec::new());
+        let mut at = from * BLOCK_LEN;
+        let mut holes = Vec::new();
         for run in self.client.block_status(at).map_err(|error| self.trouble(&error))? {
-            let (start, end) = (at.div_ceil(BLOCK_LEN), (at + run.len) / BLOCK_LEN);
+            let start = at.div_ceil(BLOCK_LEN);
+            let end = (at + run.len) / BLOCK_LEN;
             holes.extend((run.zero && start < end).then(|| Run { start, count: end - start }));
             at += run.len;
         }

@@ -63,7 +63,9 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
         // Never move to another drained node: the two would pass the volume back and forth.
         let mut successors = replicas::successors(&state, record, id).into_iter();
         let successor = successors.find(|m| state.does_full_part(m.node) && !is_silent(m.node))?;
-        let (ops, primary, record) = (Arc::clone(ops), record.primary?, record.clone());
+        let ops = Arc::clone(ops);
+        let primary = record.primary?;
+        let record = record.clone();
         Some(async move { replicas::hand_over(&ops, &record, primary, successor.node).await })
     });
     let moves = moves.take(batch::size(&state)).collect();
@@ -76,7 +78,8 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
         names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
     };
     let others = |v: &VolumeRecord| v.replicas.iter().any(|r| r.node != id && state.does_full_part(r.node));
-    let (waiting, stuck) = (names(&others), names(&|v| !others(v)));
+    let waiting = names(&others);
+    let stuck = names(&|v| !others(v));
     if !waiting.is_empty() {
         let mut text = format!("{name} still serves {waiting}: no other replica is in sync yet");
         let is_away = |name: &str| view.nodes.iter().any(|n| n.name == name && !n.reachable);

@@ -51,8 +51,10 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invi
     }
     ops.cluster.check_quorum().await?;
     let kind = if witness || vote_only { NodeKind::Witness } else { NodeKind::Data };
-    let (secret, now) = (random_id().map_err(Refusal::failed)?, wall_seconds());
-    let (key, expires) = (invitation_key(ops, name, secret, public_key.as_deref()).await?, now + valid_s);
+    let secret = random_id().map_err(Refusal::failed)?;
+    let now = wall_seconds();
+    let key = invitation_key(ops, name, secret, public_key.as_deref()).await?;
+    let expires = now + valid_s;
     ops.cluster
         .submit(ClusterOp::Invite { name: name.to_owned(), kind, key, now, expires, vote_only })
         .await?;
@@ -62,7 +64,8 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invi
 /// Issues the token with which a known node rejoins the cluster under its name, with a new store.
 pub(crate) async fn rejoin(ops: &Arc<Operations>, request: &NodeRejoin) -> Result<Invited, Refusal> {
     let NodeRejoin { node: ref name, valid_s, ref public_key } = *request;
-    let (valid_s, state) = (validity(valid_s)?, ops.state());
+    let valid_s = validity(valid_s)?;
+    let state = ops.state();
     let id = find_node(&state, name)?;
     check_level(&state, Level::REJOINING, "let a node rejoin")?;
     if ops.cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
@@ -160,7 +163,8 @@ pub(crate) async fn revoke(cluster: &Cluster, name: &str) -> Result<Done, Refusa
 /// The node is refused, or ([`RefusalKind::Uncertain`]) this node cannot tell.
 pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String, Refusal> {
     let Newcomer { id, secret, store, addrs, key: public_key } = new;
-    let (state, bound) = (ops.state(), public_key.map(|key| bound_key_of(secret, key)));
+    let state = ops.state();
+    let bound = public_key.map(|key| bound_key_of(secret, key));
     let key = bound
         .filter(|key| state.invitations.get(&id).is_some_and(|it| it.key == *key))
         .unwrap_or(key_of(secret));

@@ -71,7 +71,8 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &NodeRemove) -> Resul
         return Ok(Done::of_cluster(lines.join("\n")));
     }
     let remove = |record: &&VolumeRecord| {
-        let (ops, record) = (Arc::clone(ops), (*record).clone());
+        let ops = Arc::clone(ops);
+        let record = (*record).clone();
         async move { replicas::remove_from(&ops, &record, id).await }
     };
     let removals = here.iter().take(batch::size(&state)).map(remove).collect();

@@ -100,8 +100,8 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Pin { id, is_pinned } => Command::Pin { id, is_pinned },
             SnapshotStep::Mark(runs) => Command::Mark(runs),
             SnapshotStep::Offer { start, content } => {
-                let (bytes, handle) =
-                    (BASE64_STANDARD.decode(content).map_err(Refusal::invalid)?, self.volumes.handle(volume));
+                let bytes = BASE64_STANDARD.decode(content).map_err(Refusal::invalid)?;
+                let handle = self.volumes.handle(volume);
                 for (at, block) in (0..).zip(bytes.chunks_exact(BLOCK_SIZE_DEFAULT as usize)) {
                     handle.iter().for_each(|handle| {
                         handle.offer(BlockIndex(start.saturating_add(at)), block.to_vec())
@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn only_the_attempt_that_holds_a_volume_ends_the_hold() {
-        let (holds, volume) = (Holds::default(), VolumeId(1));
+        let holds = Holds::default();
+        let volume = VolumeId(1);
         lock(&holds.0).insert(volume, 2);
         assert_eq!([1, 2, 2].map(|attempt| holds.end(volume, attempt)), [false, true, false]);
     }

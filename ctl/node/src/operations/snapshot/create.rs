@@ -85,7 +85,8 @@ pub(crate) async fn reserve_missing_space(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
 ) -> Result<(Vec<String>, bool), Refusal> {
-    let (mut lines, mut again) = (Vec::new(), false);
+    let mut lines = Vec::new();
+    let mut again = false;
     for volume in volumes {
         if volume.geometry.store().is_none() {
             let step = snapshot_space::reserve(ops, volume, None).await?;
@@ -115,7 +116,8 @@ pub(crate) async fn make(
     transient_since: Option<PointId>,
 ) -> Result<Option<Refusal>, Refusal> {
     check_whole(volumes, request)?;
-    let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
+    let give_up = Instant::now() + FAILOVER_TIMEOUT;
+    let mut pause = RETRY_INTERVAL;
     loop {
         match count_made(ops, volumes, &request.name, id).await? {
             0 => {}

@@ -32,7 +32,8 @@ pub(super) async fn cut(
     if volumes.len() == 1 {
         return on_all(cluster, volumes, SnapshotStep::Create(point.clone())).await;
     }
-    let (id, attempt) = (point.id, random_id().map_err(Refusal::failed)?);
+    let id = point.id;
+    let attempt = random_id().map_err(Refusal::failed)?;
     if let Err(refusal) = on_all(cluster, volumes, SnapshotStep::Hold { point: point.clone(), attempt }).await
     {
         let _lapses_anyway = on_all(cluster, volumes, SnapshotStep::Release { id, attempt }).await;

@@ -27,7 +27,8 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, name)?;
     let all = snapshots_of(ops, &volumes).await?;
-    let (mut having, mut points) = (Vec::new(), Vec::new());
+    let mut having = Vec::new();
+    let mut points = Vec::new();
     for (&volume, snapshots) in volumes.iter().zip(&all) {
         if let Ok(point) = snapshots.point(name) {
             having.push(volume);

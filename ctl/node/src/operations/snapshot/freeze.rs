@@ -89,7 +89,8 @@ pub(super) async fn frozen(
     cut: impl Future<Output = Result<(), Refusal>>,
 ) -> Result<Option<Refusal>, Refusal> {
     let mut open = parts(&ops.state(), volumes, snapshot)?;
-    let (mut failures, mut later) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut later = Vec::new();
     // All hooks end before the first freeze, so that no service stays frozen for the hook of another.
     take(ops, &mut open, |part| part.prepare.clone(), &mut failures, &mut later).await;
     if failures.is_empty() {
@@ -122,7 +123,8 @@ async fn take(
     later: &mut Vec<Refusal>,
 ) {
     let call = |part: Part| {
-        let (node, call) = (part.node, calls::Freeze { id: part.id, step: step(&part) });
+        let node = part.node;
+        let call = calls::Freeze { id: part.id, step: step(&part) };
         (part, node, call)
     };
     let calls: Vec<_> = std::mem::take(open).into_iter().map(call).collect();

@@ -102,9 +102,11 @@ async fn inventories(
     volumes: Vec<VolumeRecord>,
     timeout: Duration,
 ) -> Vec<(VolumeRecord, Result<Inventory, Refusal>)> {
-    let (mut answers, give_up) = (Vec::new(), Instant::now() + timeout);
+    let mut answers = Vec::new();
+    let give_up = Instant::now() + timeout;
     for some in volumes.chunks(CALLS_MAX) {
-        let (some, left) = (Vec::from_iter(some), give_up.saturating_duration_since(Instant::now()));
+        let some = Vec::from_iter(some);
+        let left = give_up.saturating_duration_since(Instant::now());
         let round = call_each(&cluster, &some, left, |volume| calls::SnapshotInventory { volume }).await;
         let is_silent =
             round.iter().all(|one| one.as_ref().is_err_and(|why| why.kind == RefusalKind::Unreachable));
@@ -145,11 +147,13 @@ pub(crate) async fn lost_in_store(
     id: PointId,
     end: Instant,
 ) -> Result<u64, Refusal> {
-    let (mut lost, mut next) = (0, Some(0));
+    let mut lost = 0;
+    let mut next = Some(0);
     while let Some(from) = next.filter(|from| *from == 0 || Instant::now() < end) {
         let asked = calls::SnapshotCheck { volume: volume.id, id, from };
         let (more, after) = call(&ops.cluster, volume.id, FAILOVER_TIMEOUT, asked).await?;
-        (lost, next) = (lost + more, after);
+        lost = lost + more;
+        next = after;
     }
     Ok(lost)
 }

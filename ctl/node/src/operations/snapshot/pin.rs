@@ -20,7 +20,9 @@ use crate::operations::outcome::done;
 
 /// Pins a snapshot in all of the volumes, or takes its pins away. May be repeated.
 pub(crate) async fn pin(ops: &Arc<Operations>, request: &SnapshotPin) -> Result<Done, Refusal> {
-    let (state, name, is_pinned) = (ops.state(), &request.name, !request.off);
+    let state = ops.state();
+    let name = &request.name;
+    let is_pinned = !request.off;
     let volumes = find_volumes(&state, &request.volumes, name)?;
     check_level(&state, Level::STORE_2, "pin snapshots")?;
     let all = snapshots_of(ops, &volumes).await?;
@@ -30,7 +32,8 @@ pub(crate) async fn pin(ops: &Arc<Operations>, request: &SnapshotPin) -> Result<
         points.push((snapshots.volume.as_str(), point?));
     }
     check_one_instant(&points)?;
-    let (names, point) = (request.volumes.join(","), points[0].1);
+    let names = request.volumes.join(",");
+    let point = points[0].1;
     if is_pinned && matches!(point.origin, Origin::Mirror | Origin::Backup) {
         return Err(Refusal::invalid(format!(
             "{names}@{name} belongs to a mirror or a backup, which deletes it by itself; take a snapshot of your own \

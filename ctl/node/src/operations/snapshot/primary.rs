@@ -28,7 +28,9 @@ pub(super) async fn call_each<C: Call + Clone + Sync>(
 ) -> Vec<Result<C::Answer, Refusal>> {
     let mut tasks = Vec::new();
     for volume in volumes {
-        let (cluster, id, made) = (Arc::clone(cluster), volume.id, call_of(volume.id));
+        let cluster = Arc::clone(cluster);
+        let id = volume.id;
+        let made = call_of(volume.id);
         tasks.push(task::spawn(async move { call(&cluster, id, timeout, made).await }));
     }
     let mut results = Vec::new();

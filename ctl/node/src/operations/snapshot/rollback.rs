@@ -28,7 +28,8 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
         return Err(RefusalKind::InUse.with(why));
     }
     let all = snapshots_of(ops, &volumes).await?;
-    let (mut targets, mut to_begin) = (Vec::new(), Vec::new());
+    let mut targets = Vec::new();
+    let mut to_begin = Vec::new();
     for (&volume, snapshots) in volumes.iter().zip(&all) {
         match &snapshots.rollback {
             Some(other) if other.name != request.name || other.is_stuck => {

@@ -33,7 +33,9 @@ fn find<'a>(
 }
 
 pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSchedule) -> Result<Done, Refusal> {
-    let (state, keep, freeze) = (ops.state(), &request.keep, request.freeze);
+    let state = ops.state();
+    let keep = &request.keep;
+    let freeze = request.freeze;
     let volumes = find(&state, request.service.as_deref(), &request.volumes)?;
     let names = Vec::from_iter(volumes.iter().map(|volume| &*volume.name));
     let ids: Vec<_> = volumes.iter().map(|volume| volume.id).collect();

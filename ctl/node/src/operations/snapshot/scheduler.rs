@@ -50,7 +50,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
     let mut states = ops.cluster.control.cluster_state();
     // By the first volume of each schedule.
     let mut known: BTreeMap<VolumeId, Progress> = BTreeMap::new();
-    let (mut turns, mut busy) = (JoinSet::<Progress>::new(), BTreeSet::new());
+    let mut turns = JoinSet::<Progress>::new();
+    let mut busy = BTreeSet::new();
     while states.wait_for(|state| !state.schedules.is_empty()).await.is_ok() {
         while let Some(Ok(ended)) = turns.try_join_next() {
             for id in &ended.schedule.volumes {
@@ -58,8 +59,11 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             }
             known.extend(ended.schedule.volumes.first().copied().map(|first| (first, ended)));
         }
-        let (state, leads, now) = (ops.state(), ops.cluster.leads(), Instant::now());
-        let (mut before, time) = (std::mem::take(&mut known), wall_ms() / 1000);
+        let state = ops.state();
+        let leads = ops.cluster.leads();
+        let now = Instant::now();
+        let mut before = std::mem::take(&mut known);
+        let time = wall_ms() / 1000;
         let mut due = Vec::new();
         for schedule in state.schedules.iter().filter(|_| leads) {
             // The turn of a changed schedule finishes its snapshot first.
@@ -78,7 +82,9 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             if progress.period != period {
                 // A schedule that has missed its turn keeps its place in the queue.
                 let due = progress.due.map_or(now, |due| due.min(now));
-                (progress.period, progress.due, progress.pause) = (period, Some(due), PAUSE_MIN);
+                progress.period = period;
+                progress.due = Some(due);
+                progress.pause = PAUSE_MIN;
             }
             due.extend(progress.due.filter(|due| *due <= now).map(|due| (due, first)));
             known.insert(first, progress);

@@ -73,7 +73,8 @@ impl Foresight {
         if let Some((_, losses)) = last.as_ref().filter(|(seen, _)| seen.is_same(sight)) {
             return Some(losses.clone());
         }
-        let (sight, (answer, answered)) = (sight.clone(), oneshot::channel());
+        let sight = sight.clone();
+        let (answer, answered) = oneshot::channel();
         let forecast = move || {
             let scene = sight.clone().scene();
             let losses = (scene.losses(), scene.zone_losses());
@@ -93,8 +94,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_forecast_is_kept_until_an_input_changes_and_a_node_without_a_lease_takes_nothing_over() {
-        let (state, foresight) = (Arc::new(cluster(&[1, 2])), Foresight::default());
-        let (one, two, three) = (own(1, true, vec![]), own(2, false, vec![]), OwnReplicas::default());
+        let state = Arc::new(cluster(&[1, 2]));
+        let foresight = Foresight::default();
+        let one = own(1, true, vec![]);
+        let two = own(2, false, vec![]);
+        let three = OwnReplicas::default();
         let sight = |has_lease| {
             let said = [(1, true, &one), (2, has_lease, &two), (3, true, &three)];
             let said = said.map(|(node, has_lease, own)| (NodeId(node), None, Some(has_lease), own));

@@ -456,7 +456,8 @@ mod tests {
 
     #[test]
     fn traffic_is_the_word_of_each_replica_and_an_earlier_release_says_none() {
-        let (mut one, traffic) = (own(1, true, vec![]), Traffic { writes: 3, ..Traffic::default() });
+        let mut one = own(1, true, vec![]);
+        let traffic = Traffic { writes: 3, ..Traffic::default() };
         one.replicas[0].traffic = Some(traffic);
         let mut two = serde_json::to_value(own(2, false, vec![])).unwrap();
         two["replicas"][0].as_object_mut().unwrap().remove("traffic").unwrap();

@@ -120,7 +120,8 @@ fn change(state: &ClusterState, mirror: &Mirror) -> Option<String> {
     type Named<'a> = Vec<(VolumeKey, &'a str)>;
     let named =
         |(key, id)| (key, state.volumes.get(&id).map_or("a deleted volume", |volume| volume.name.as_str()));
-    let (roster, own) = (&mirror.roster, Named::from_iter(mirror.keyed().into_iter().map(named)));
+    let roster = &mirror.roster;
+    let own = Named::from_iter(mirror.keyed().into_iter().map(named));
     let (old, new): (Named<'_>, Named<'_>) = match &roster.far {
         Some(far)
             if matches!(mirror.role, Role::Standby { .. }) && own.iter().map(|one| one.0).ne(far.keys()) =>
@@ -163,7 +164,8 @@ fn far_services(far: &Outline) -> Vec<FarServiceView> {
 
 /// A superseded site counts as the standby, because a promotion would move the services to it.
 fn service_gaps(state: &ClusterState, name: &str, mirror: &Mirror) -> Vec<ServiceGap> {
-    let (own, far) = (&state.outline(mirror), mirror.roster.far.as_ref());
+    let own = &state.outline(mirror);
+    let far = mirror.roster.far.as_ref();
     match (mirror.role, far) {
         (Role::Source | Role::Leaving { .. }, standby) => {
             Sites { name, source: own, standby, called: ["this site", "the far site"] }.gaps()

@@ -75,7 +75,8 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
         }
         Begun::Answer(done) => return Ok(done),
     };
-    let (state, name) = (ops.state(), &wanted.volume);
+    let state = ops.state();
+    let name = &wanted.volume;
     if wanted.blank || wanted.from.is_some() {
         return Err(Refusal::invalid("an adopted disk keeps its content; leave --blank and --from out"));
     }
@@ -267,7 +268,8 @@ impl AdoptionPlan<'_> {
                 match self.differing(id).await? {
                     0 => self.overwrite.push(id),
                     differing => {
-                        let (name, first) = (self.name(id), self.name(self.first));
+                        let name = self.name(id);
+                        let first = self.name(self.first);
                         reasons.push(RefusalKind::InUse.with(format!(
                             "{name}: {differing} of {} bytes differ from {first}'s, and would be overwritten",
                             self.new.geometry.size()
@@ -289,7 +291,8 @@ impl AdoptionPlan<'_> {
     async fn differing(&self, other: NodeId) -> Result<u64, Refusal> {
         let size = self.new.geometry.size();
         let tell = |at: u64, differing: u64| {
-            let (first, other) = (self.name(self.first), self.name(other));
+            let first = self.name(self.first);
+            let other = self.name(other);
             let text = format!(
                 "{first} and {other} are compared before the volume is created: {} of {}, {differing} bytes differ. \
                  --overwrite {other} leaves that to the volume",
@@ -298,7 +301,8 @@ impl AdoptionPlan<'_> {
             );
             self.ops.events.record(Some(&self.new.name), NewEvent::new(EventKind::Comparing, text));
         };
-        let (mut differing, mut told) = (0, Instant::now());
+        let mut differing = 0;
+        let mut told = Instant::now();
         for from in (0..size).step_by(usize::try_from(SPAN).unwrap_or(usize::MAX)) {
             if from == 0 || told.elapsed() >= PROGRESS_INTERVAL {
                 told = Instant::now();
@@ -320,7 +324,8 @@ impl AdoptionPlan<'_> {
         let hash =
             |node| self.call(node, calls::AdoptHash { location: self.location(node), from, len, piece });
         let (ours, theirs) = tokio::join!(hash(self.first), hash(other));
-        let (ours, theirs) = (ours?, theirs?);
+        let ours = ours?;
+        let theirs = theirs?;
         if ours.len() != theirs.len() {
             return Err("two nodes hash different pieces; install one release on all of them".into());
         }
@@ -334,7 +339,8 @@ impl AdoptionPlan<'_> {
         described: &Described,
     ) -> Result<bool, Refusal> {
         for (&id, findings) in found {
-            let (side, overwrite) = (findings.drbd.clone(), self.overwrite.contains(&id));
+            let side = findings.drbd.clone();
+            let overwrite = self.overwrite.contains(&id);
             self.call(id, calls::AdoptTake { location: self.location(id), side, overwrite }).await?;
         }
         create::make(self.ops, self.new.clone(), self.first, described).await
@@ -455,7 +461,8 @@ mod tests {
 
     #[test]
     fn the_side_that_lacks_something_is_no_source() {
-        let (old, new) = (side(0x10, 0), side(0x20, 0x10));
+        let old = side(0x10, 0);
+        let new = side(0x20, 0x10);
         assert!(why_stale(&old, &new).is_some_and(|why| why.contains("out of date")));
         assert_eq!(why_stale(&new, &old), None);
         assert_eq!(why_stale(&old, &old), None);
@@ -470,7 +477,8 @@ mod tests {
 
     #[test]
     fn a_side_is_not_taken_over_without_its_peer_unasked() {
-        let (source, stranger) = (side(0x10, 0x8), side(0x50, 0x40));
+        let source = side(0x10, 0x8);
+        let stranger = side(0x50, 0x40);
         let why = |source: &Side, others: &[Option<&Side>], is_named| {
             why_alone(source, others.iter().copied(), is_named).unwrap_or_default()
         };
@@ -492,8 +500,10 @@ mod tests {
         use blkrepl_cluster::{NodeAddrs, NodeKind, NodeRecord, StoreId};
         let addrs = NodeAddrs::default();
         let node = |id: u64| {
-            let (id, name) = (NodeId(id), format!("n{id}"));
-            let (kind, addrs) = (NodeKind::Data, addrs.clone());
+            let name = format!("n{id}");
+            let id = NodeId(id);
+            let kind = NodeKind::Data;
+            let addrs = addrs.clone();
             (id, NodeRecord { id, name, kind, addrs, store: StoreId(1), incarnation: None, os_boot: 0 })
         };
         let state = ClusterState { nodes: [node(1), node(2), node(3)].into(), ..ClusterState::default() };

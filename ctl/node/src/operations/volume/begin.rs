@@ -62,7 +62,8 @@ pub(super) async fn begin(
 
 /// The answer for a volume that exists as it is asked for. Fails if another volume has the name.
 async fn existing(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Option<Done>, Refusal> {
-    let (state, name) = (ops.state(), &wanted.volume);
+    let state = ops.state();
+    let name = &wanted.volume;
     let Some(record) = state.volume_by_name(name) else { return Ok(None) };
     if asker::sees(record) {
         record.check_finished().map_err(|why| RefusalKind::Exists.with(why.to_string()))?;
@@ -98,7 +99,8 @@ impl Described {
         wanted: &VolumeCreate,
         new: &NewVolume,
     ) -> Result<Self, Refusal> {
-        let (state, spec) = (ops.state(), wanted.whole_spec());
+        let state = ops.state();
+        let spec = wanted.whole_spec();
         let has_default_sums = spec.change.checksums.is_none();
         let initial = VolumeSettings {
             durability: wanted.durability,

@@ -100,7 +100,8 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         return Ok(Done::of_cluster(format!("volume {} would be created{}", wanted.volume, plan.remarks)));
     }
     if let Some(zeroed) = reservation::zero_first(ops, &plan).await? {
-        let (name, first) = (&wanted.volume, ops.state().node_label(plan.first));
+        let name = &wanted.volume;
+        let first = ops.state().node_label(plan.first);
         let text = match zeroed {
             0 => format!("volume {name} waits for LVM on {first}"),
             _ => format!("volume {name} is zeroed on {first}: {} of {}", bytes(zeroed), bytes(wanted.size)),
@@ -195,7 +196,8 @@ async fn claim_room(
     new: &NewVolume,
     survey: &DiskSurvey<'_>,
 ) -> Result<(), Refusal> {
-    let (mut nodes, mut claimed) = (Vec::new(), Ok(()));
+    let mut nodes = Vec::new();
+    let mut claimed = Ok(());
     for (&node, asked) in &survey.asked {
         let site = new.sites.get(&node);
         if claimed.is_ok() && matches!(asked, Examination::Found(found) if site.is_some() || found.is_unnamed)
@@ -246,10 +248,11 @@ pub(crate) fn new_volume(
 ) -> Result<NewVolume, Refusal> {
     let geometry = Geometry::new(size, BLOCK_SIZE_DEFAULT, REGION_SIZE_DEFAULT);
     let geometry = geometry.map_err(|e| Refusal::invalid(e.to_string()))?;
-    let (id, lineage) =
-        (VolumeId(random_id().map_err(Refusal::failed)?), LineageId(random_id().map_err(Refusal::failed)?));
+    let id = VolumeId(random_id().map_err(Refusal::failed)?);
+    let lineage = LineageId(random_id().map_err(Refusal::failed)?);
     let home = state.new_home(name);
-    let (name, sites) = (name.to_string(), BTreeMap::new());
+    let name = name.to_string();
+    let sites = BTreeMap::new();
     Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, sites, known: None })
 }
 
@@ -273,7 +276,9 @@ pub(super) async fn make(
         refused => Refusal::from(refused).reworded(|why| format!("{}: {why}", state.node_label(first))),
     })?;
     ops.cluster.wait_registered(first).await;
-    let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
+    let id = new.id;
+    let name = new.name.clone();
+    let geometry = new.geometry;
     if let Err(refusal) = commit(ops, id, described.commit(&new, first)).await {
         // If the outcome is uncertain, the files stay, because the volume may still appear.
         if refusal.kind != RefusalKind::Uncertain {
@@ -312,7 +317,8 @@ async fn commit(ops: &Operations, volume: VolumeId, parts: Vec<ClusterOp>) -> Re
 
 /// Keeps telling an unreachable node, in the background, to remove any files that it has created or is still creating.
 fn discard_later(ops: &Arc<Operations>, on: NodeId, new: &NewVolume) {
-    let (ops, discard) = (Arc::clone(ops), calls::Discard { new: Box::new(new.clone()) });
+    let ops = Arc::clone(ops);
+    let discard = calls::Discard { new: Box::new(new.clone()) };
     task::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
         while ops
             .cluster
@@ -394,7 +400,8 @@ impl DiskSurvey<'_> {
         let on_disks =
             self.asked.values().any(|a| matches!(a, Examination::Found(Inspection { device: Some(_), .. })));
         for (&node, asked) in &self.asked {
-            let (name, named) = (self.name(node), self.overwrite.contains(&node));
+            let name = self.name(node);
+            let named = self.overwrite.contains(&node);
             match asked {
                 Examination::Found(Inspection { refusal: Some(refusal), .. }) => {
                     reasons.push(format!("{name}: {refusal}").into());
@@ -497,7 +504,8 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
         return refused(&why.to_string());
     }
     ops.volumes.clear_home(new.file_stem()).await;
-    let (me, state) = (ops.cluster.me(), ops.state());
+    let me = ops.cluster.me();
+    let state = ops.state();
     let sited = SitedReplica::of_new(&new, me.node);
     if let Some(why) = sited.as_ref().and_then(|sited| sited.site.check().err()) {
         return refused(&why.to_string());
@@ -514,8 +522,10 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
             new.name, ops.config.name
         ));
     }
-    let (place, neighbours) = (new.place(&ops.config), ops.volumes.neighbours(new.file_stem()));
-    let (id, section) = (new.id, ops.config.volumes.get(new.file_stem()));
+    let place = new.place(&ops.config);
+    let neighbours = ops.volumes.neighbours(new.file_stem());
+    let id = new.id;
+    let section = ops.config.volumes.get(new.file_stem());
     let is_unnamed = sited.is_none() && section.is_none_or(|paths| paths.data.is_none());
     let at_site = sited.map(|sited| (sited.place(&ops.config).called(&ops.config, &new.name), sited));
     let looking = task::spawn_blocking(move || {
@@ -531,7 +541,8 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
             && !overwrite
             && let Some((step, earlier)) = orphan_files::next_step(&place, cluster, me, &state)
         {
-            (findings.refusal, findings.earlier) = (Some(step), earlier);
+            findings.refusal = Some(step);
+            findings.earlier = earlier;
         }
         if let Some(store) = new.geometry.store().filter(|_| findings.refusal.is_none()) {
             let (place, sited) = at_site.map_or((place, None), |(place, sited)| (place, Some(sited)));
@@ -553,8 +564,10 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
     let me = ops.cluster.me();
     let state = ops.state();
     let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
-    let (neighbours, os_boot) = (ops.volumes.neighbours(new.file_stem()), ops.volumes.os_boot);
-    let (here, asked) = (Arc::clone(ops), new.clone());
+    let neighbours = ops.volumes.neighbours(new.file_stem());
+    let os_boot = ops.volumes.os_boot;
+    let here = Arc::clone(ops);
+    let asked = new.clone();
     let make = move || {
         let place = new.place(&here.config);
         inspect::check_free(&place, &neighbours)?;
@@ -595,7 +608,8 @@ async fn discard(ops: &Arc<Operations>, new: NewVolume) -> Result<(), Refusal> {
     }
     ops.volumes.creations.undo(new.id);
     let place = new.place(&ops.config);
-    let (me, home) = (ops.config.id, new.file_stem().to_owned());
+    let me = ops.config.id;
+    let home = new.file_stem().to_owned();
     let removed = task::spawn_blocking(move || files::remove_first(&place, &new, me));
     let removed = removed.await.map_err(|e| format!("removing the files panicked: {e}"))?;
     // Another volume may have been created under this name meanwhile, and have failed to open because of these files.
@@ -637,7 +651,9 @@ mod tests {
     fn more_data_nodes_than_a_volume_can_have_are_refused_before_any_is_asked() {
         let of = |count: u64| {
             let node = |id: NodeId| {
-                let (name, kind, addrs) = (format!("n{}", id.0), NodeKind::Data, NodeAddrs::default());
+                let name = format!("n{}", id.0);
+                let kind = NodeKind::Data;
+                let addrs = NodeAddrs::default();
                 (id, NodeRecord { id, name, kind, addrs, store: StoreId(1), incarnation: None, os_boot: 0 })
             };
             let state = ClusterState {
@@ -652,7 +668,8 @@ mod tests {
     #[test]
     fn a_node_that_does_not_look_has_to_be_named_where_others_have_disks() {
         let state = ClusterState::default();
-        let (first, old) = (NodeId(1), NodeId(2));
+        let first = NodeId(1);
+        let old = NodeId(2);
         let judge = |device: Option<&str>, overwrite: &[NodeId]| {
             let found = Inspection { device: device.map(Into::into), ..Inspection::default() };
             let asked = [(first, Examination::Found(found)), (old, Examination::Unaware)].into();

@@ -48,7 +48,8 @@ fn op_of(state: &ClusterState, record: &VolumeRecord, request: &VolumeGrant) -> 
 
 /// A repeated command commits again, so it waits for the primary too.
 pub(super) async fn change(ops: &Operations, record: &VolumeRecord, op: GrantOp) -> Result<Done, Refusal> {
-    let (volume, name) = (record.id, &record.name);
+    let volume = record.id;
+    let name = &record.name;
     let index = ops.cluster.submit(ClusterOp::Grant { volume, op }).await?;
     let grants = ops.state().volumes.get(&volume).and_then(|now| now.grants.clone());
     let words =

@@ -60,7 +60,9 @@ pub(crate) async fn do_move(
     to: NodeId,
 ) -> Result<Done, Refusal> {
     let state = ops.state();
-    let (id, name, to_name) = (record.id, record.name.clone(), state.node_label(to));
+    let id = record.id;
+    let name = record.name.clone();
+    let to_name = state.node_label(to);
     if primary.node == to {
         ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("{to_name} is primary of {name} already")));

@@ -65,7 +65,9 @@ impl Measured {
         let new = Vec::from_iter(
             new.flat_map(|v| v.replicas.iter().map(|replica| (replica.node, v.geometry.size()))),
         );
-        let (mut fit, mut unfit, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
+        let mut fit = Vec::new();
+        let mut unfit = Vec::new();
+        let mut ranked = Vec::new();
         for node in data_nodes(state).filter(|node| is_wanted(*node)) {
             let pending = promised.iter().filter(|(on, _)| *on == node);
             let more = pending.fold(size, |sum, (_, size)| sum.saturating_add(*size));
@@ -100,7 +102,8 @@ impl Measured {
         site: Result<Option<Site>, Refusal>,
         (more, needed): (u64, u64),
     ) -> Result<(bool, Room), Refusal> {
-        let (label, site) = (state.node_label(node), site?);
+        let label = state.node_label(node);
+        let site = site?;
         if !state.does_full_part(node) {
             return Err(format!("{label} is drained or leaving").into());
         }
@@ -136,8 +139,8 @@ impl Measured {
         }
         check_level(state, Level::HEALTH, "choose nodes by their room")?;
         let mut chosen: Vec<String> = wanted.disks.iter().map(|disk| disk.node.clone()).collect();
-        let (wish, needed) =
-            (Wish { disk: None, pool: wanted.pool.as_deref() }, wanted.fill_bytes.unwrap_or(0));
+        let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
+        let needed = wanted.fill_bytes.unwrap_or(0);
         let (mut fit, unfit) = self.rank(state, wish, None, (wanted.size, needed), promised, |node| {
             !chosen.contains(&state.node_label(node))
         });
@@ -181,7 +184,9 @@ mod tests {
 
     #[test]
     fn nodes_rank_by_unpromised_room_and_at_equal_room_by_their_replicas() {
-        let (one, two, state) = (NodeId(1), NodeId(2), Arc::new(cluster(&[1, 2])));
+        let one = NodeId(1);
+        let two = NodeId(2);
+        let state = Arc::new(cluster(&[1, 2]));
         let storage = |free_bytes| {
             let room = Some(Room { size_bytes: 1000, free_bytes, ..Room::default() });
             vec![StorageView { room, ..StorageView::unmeasured(None, &Backing::Dir("/srv".into())) }]

@@ -48,7 +48,9 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &Promote) -> Result<
             RefusalKind::NoQuorum.with(format!("{my_name} cannot become or stay primary of {name}: {why}"))
         );
     }
-    let (volume, expected_epoch, text) = (record.id, record.epoch, format!("{my_name} is primary of {name}"));
+    let volume = record.id;
+    let expected_epoch = record.epoch;
+    let text = format!("{my_name} is primary of {name}");
     match way {
         Way::Already => return already(),
         Way::Move(primary) => return do_move(ops, record, primary, me.node).await,
@@ -138,7 +140,8 @@ async fn force_promote(
     discard_inconsistent: bool,
     loss: &str,
 ) -> Result<Done, Refusal> {
-    let (name, my_name) = (&record.name, &ops.config.name);
+    let name = &record.name;
+    let my_name = &ops.config.name;
     if ops.volumes.handle(record.id).is_none() {
         ops.volumes.open_again(record.file_stem(), Opening::Claimed).await;
     }

@@ -31,7 +31,8 @@ pub(crate) async fn end_activations(
     volumes: &[&VolumeRecord],
     only: Option<(&str, PointId)>,
 ) -> Result<(), Refusal> {
-    let (state, (name, point)) = (cluster.state(), only.unzip());
+    let state = cluster.state();
+    let (name, point) = only.unzip();
     if state.level < Level::FLEET {
         return Ok(());
     }

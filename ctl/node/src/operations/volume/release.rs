@@ -100,7 +100,8 @@ async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
             }
         }
         let Some(of) = differing else { return Ok(record.reign) };
-        let (of, name) = (state.node_label(of), &record.name);
+        let of = state.node_label(of);
+        let name = &record.name;
         if record.primary.is_none() && begun.elapsed() >= LEAVING_TIMEOUT {
             return Err(RefusalKind::NotInSync.with(format!(
                 "{name} was demoted before its replicas were compared, and the one on {of} may differ. Type `blkrepl \
@@ -249,7 +250,8 @@ fn agreed(remains: &BTreeMap<NodeId, Remains>) -> Option<Agreed> {
         let (DiskOwner::Leaving(parting) | DiskOwner::Returned(parting)) = &one.stage else { return None };
         let of_it = |of| remains.get(of).filter(|found| found.volume == one.volume);
         let known: Vec<&Remains> = parting.nodes.iter().filter_map(of_it).collect();
-        let (leaving, returned) = (DiskOwner::Leaving(parting.clone()), DiskOwner::Returned(parting.clone()));
+        let leaving = DiskOwner::Leaving(parting.clone());
+        let returned = DiskOwner::Returned(parting.clone());
         let missing = parting.nodes.len() - known.len();
         let is_agreed = if known.iter().any(|found| found.stage == returned) {
             known.iter().all(|found| found.stage == returned || found.stage == leaving)
@@ -271,7 +273,8 @@ fn told(state: &ClusterState, name: &str, returns: &BTreeMap<NodeId, bool>, last
             returns.iter().filter(|(_, returns)| **returns == which).map(|(id, _)| state.node_label(*id));
         nodes.collect::<Vec<_>>().join(" and ")
     };
-    let (old, new) = (names(true), names(false));
+    let old = names(true);
+    let new = names(false);
     let first = last.map_or_else(|| "one of them".to_string(), |last| state.node_label(last));
     let primary = format!("then `drbdadm primary RESOURCE` on {first}");
     if new.is_empty() {
@@ -359,7 +362,9 @@ mod tests {
         let mut volume = record();
         let status = |change: fn(&mut ReplicaStatus)| {
             let mut status = crate::cluster::fixture::replica_status(true);
-            (status.epoch, status.reign, status.intent_regions) = (record().epoch, record().reign, 3);
+            status.epoch = record().epoch;
+            status.reign = record().reign;
+            status.intent_regions = 3;
             change(&mut status);
             status
         };

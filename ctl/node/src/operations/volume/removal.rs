@@ -88,7 +88,8 @@ async fn views(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Vec<VolumeVi
 
 /// Why none of the replicas in sync can be relied on, apart from that on the node `on`.
 fn doubt_of_others(view: &VolumeView, on: &str, now: u64) -> Option<String> {
-    let (name, last) = (&view.name, view.verify.and_then(|verify| verify.last));
+    let name = &view.name;
+    let last = view.verify.and_then(|verify| verify.last);
     let doubt = |replica: &ReplicaView| {
         let node = &replica.node;
         if replica.place.as_ref().is_some_and(|place| place.deleted) {
@@ -186,7 +187,8 @@ pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks
 /// unused. Returns a remark, which begins with a semicolon, about the nodes that take too long.
 pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {
-    let (give_up, mut late) = (Instant::now() + GONE_TIMEOUT, Vec::new());
+    let give_up = Instant::now() + GONE_TIMEOUT;
+    let mut late = Vec::new();
     for &id in nodes {
         while let Ok(Some(_)) = cluster.serves(id, volume, 2 * STATUS_CALL_TIMEOUT).await {
             if Instant::now() >= give_up {

@@ -34,7 +34,8 @@ pub(crate) async fn rename(ops: &Arc<Operations>, volume: &str, to: &str) -> Res
     check_level(&state, Level::REPLACING, "rename a volume")?;
     ops.cluster.check_quorum().await?;
     check_unused(&ops.cluster, record, |user| !user.is_mirror(), CLOSING_TIMEOUT).await?;
-    let (from, to_name) = (volume.to_owned(), to.to_owned());
+    let from = volume.to_owned();
+    let to_name = to.to_owned();
     ops.cluster.submit(ClusterOp::RenameVolume { volume: record.id, from, to: to_name }).await?;
     let text = told(record.file_stem(), volume, to);
     ops.events.record(Some(to), NewEvent::new(EventKind::Renamed, text.clone()));

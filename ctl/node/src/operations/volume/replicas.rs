@@ -81,13 +81,16 @@ pub(crate) async fn add_on(
     on: NodeId,
     placing: Placing<'_>,
 ) -> Result<Done, Refusal> {
-    let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
+    let id = record.id;
+    let name = &record.name;
+    let on_name = state.node_label(on);
     if record.member(on).is_some_and(|member| state.is_newest(member)) {
         return Ok(done(&ops.cluster, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
         let (site, warning) = examine(&ops.cluster, state, record, on, placing).await?;
-        let (expected_epoch, instead_of) = (record.epoch, placing.instead_of);
+        let expected_epoch = record.epoch;
+        let instead_of = placing.instead_of;
         let op = match (site, instead_of) {
             (None, None) => ClusterOp::AddReplica { volume: id, expected_epoch, node: on },
             (site, _) => {
@@ -141,11 +144,14 @@ pub(crate) async fn pass_on(
     let names = served_in(&view);
     let here = state.volumes.values().filter(|v| v.replica(old).is_some());
     let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| names.contains(&record.name));
-    let (mut held, begun) = (Vec::new(), tokio::time::Instant::now());
+    let mut held = Vec::new();
+    let begun = tokio::time::Instant::now();
     for records in served.chunks(batch::size(state)) {
         let step = |record: &&VolumeRecord| {
-            let (ops, state, record, request) =
-                (Arc::clone(ops), Arc::clone(state), (*record).clone(), request.clone());
+            let ops = Arc::clone(ops);
+            let state = Arc::clone(state);
+            let record = (*record).clone();
+            let request = request.clone();
             async move {
                 if record.member(new).is_some_and(|member| ops.state().is_newest(member)) {
                     return remove_from(&ops, &record, old).await;
@@ -162,7 +168,8 @@ pub(crate) async fn pass_on(
                 .await
             }
         };
-        let (jobs, mut steps) = (records.iter().map(step).collect(), Vec::new());
+        let jobs = records.iter().map(step).collect();
+        let mut steps = Vec::new();
         for (step, &record) in batch::run(begun, jobs).await.into_iter().zip(records) {
             match step {
                 // The other kinds of refusal concern a node or the cluster, and would hit every volume.
@@ -186,14 +193,16 @@ pub(crate) async fn pass_on(
     while !unserved.is_empty() && Instant::now() < give_up {
         tokio::time::sleep(RETRY_INTERVAL).await;
         view = status(ops).await;
-        let (now, names) = (ops.state(), served_in(&view));
+        let now = ops.state();
+        let names = served_in(&view);
         let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| names.contains(&now.name));
         if let Some(record) = unserved.iter().find(|record| is_over(record)) {
             return Ok(Some(changing(&ops.cluster, record)));
         }
     }
     for record in unserved {
-        let (name, old_name) = (&record.name, state.node_label(old));
+        let name = &record.name;
+        let old_name = state.node_label(old);
         let note = view.volumes.iter().find(|v| v.name == *name).and_then(|v| v.note.as_ref());
         let mut text = format!("volume {name} cannot leave {old_name} while no node serves it");
         text.extend(note.map(|note| format!(": {note}")));
@@ -240,7 +249,8 @@ fn after_loss(state: &ClusterState, record: &VolumeRecord, lost: NodeId) -> Stri
     // No write is acknowledged without a member, so one that has restarted has the newest of the other copies.
     let restarted = record.in_sync.iter().find(|member| member.node != lost);
     let other = restarted.map_or_else(|| "another node".into(), |member| state.node_label(member.node));
-    let (name, lost) = (&record.name, state.node_label(lost));
+    let name = &record.name;
+    let lost = state.node_label(lost);
     if record.replicas.len() == 1 {
         return format!(
             "If {lost} is gone for good, so is the volume: `blkrepl volume delete {name} --lost`"
@@ -283,7 +293,8 @@ pub(crate) async fn examine(
     on: NodeId,
     placing: Placing<'_>,
 ) -> Result<(Option<Site>, Option<String>), Refusal> {
-    let (name, on_name) = (&record.name, state.node_label(on));
+    let name = &record.name;
+    let on_name = state.node_label(on);
     let Placing { overwrite, as_file, wish, leaves_pool, .. } = placing;
     let site = if as_file && !wish.is_named() { None } else { wish.site(state, on, Some(record.id))? };
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
@@ -396,7 +407,9 @@ pub(crate) async fn remove_from(
     if state.volumes.get(&record.id).is_none_or(|now| now.epoch != record.epoch) {
         return Ok(changing(&ops.cluster, record).going());
     }
-    let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
+    let id = record.id;
+    let name = &record.name;
+    let on_name = state.node_label(on);
     if record.replica(on).is_none() {
         return Ok(done(&ops.cluster, id, format!("volume {name} has no replica on {on_name}")));
     }
@@ -441,7 +454,8 @@ pub(crate) fn check_removable(
     record: &VolumeRecord,
     on: NodeId,
 ) -> Result<(Member, Member), Refusal> {
-    let (name, on_name) = (&record.name, state.node_label(on));
+    let name = &record.name;
+    let on_name = state.node_label(on);
     let successor = successor(state, record, on).ok_or_else(|| {
         RefusalKind::NotInSync.with(format!(
             "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
@@ -487,7 +501,8 @@ pub(crate) async fn hand_over(
     primary: Member,
     to: NodeId,
 ) -> Result<Done, Refusal> {
-    let (id, name) = (record.id, &record.name);
+    let id = record.id;
+    let name = &record.name;
     let may_pass = |refusal: &Refusal| refusal.kind == RefusalKind::Failed;
     match insist(&ops.cluster, record, may_pass, || do_move(ops, record, primary, to)).await {
         Ok(Some(moved)) => {

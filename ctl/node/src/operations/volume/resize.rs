@@ -69,7 +69,8 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
 pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
     let state = ops.state();
     let record = find_volume(&state, name)?;
-    let (id, old) = (record.id, record.geometry.size());
+    let id = record.id;
+    let old = record.geometry.size();
     check_level(&state, Level::REPLACING, "grow a volume")?;
     record.geometry.of_size(size).map_err(|error| Refusal::invalid(error.to_string()))?;
     if size < old {
@@ -147,7 +148,8 @@ async fn grow_all(
     task::spawn(async move { pools::measure(&measuring, &sited, state.applied).await });
     // Read the size again: a concurrent resize may have made the volume larger still.
     let geometry = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry;
-    let (size, remarks) = (geometry.size(), remarks + &snapshot_space::remark_if_small(name, &geometry));
+    let size = geometry.size();
+    let remarks = remarks + &snapshot_space::remark_if_small(name, &geometry);
     let text = format!(
         "volume {name} has {} now (before: {}). Devices of `blkrepl map` grow within seconds, but a ublk device on \
          Linux before 6.16 has to be unmapped and mapped again. Other clients see the new size when they connect \
@@ -181,7 +183,8 @@ async fn wait_new_size(cluster: &Cluster, id: VolumeId, size: u64) {
 impl<'a> Answers<'a> {
     /// Has all nodes with a replica take a step.
     async fn gather(cluster: &Arc<Cluster>, record: &'a VolumeRecord, size: u64, task: ResizeStep) -> Self {
-        let (state, volume) = (cluster.state(), record.id);
+        let state = cluster.state();
+        let volume = record.id;
         let names = record.replicas.iter().map(|r| (r.node, state.node_label(r.node))).collect();
         let asked =
             record.replicas.iter().map(|r| (r.node, r.node, calls::Grow { volume, size, task })).collect();
@@ -285,7 +288,8 @@ async fn grow(
     let me = ops.config.id;
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
-    let (place, neighbours) = (ops.volumes.place(record), ops.volumes.neighbours(record.file_stem()));
+    let place = ops.volumes.place(record);
+    let neighbours = ops.volumes.neighbours(record.file_stem());
     let pooled = ops.volumes.sited(&state, volume).filter(|replica| replica.site.is_lvm());
     let looking =
         task::spawn_blocking(move || look(&place, pooled.as_ref(), &to, &others, &neighbours, task));
@@ -339,7 +343,8 @@ fn look(
     if superblock.geometry.size() >= to.size() {
         return Ok(None);
     }
-    let (from, layout) = (superblock.layout(), superblock.layout().grown(to));
+    let from = superblock.layout();
+    let layout = superblock.layout().grown(to);
     let metadata = MetaGrowth::new(superblock.volume, from, layout, others).byte_len();
     // Skip this check once growing has begun, since its own writes use up the space. Space that an earlier try has
     // allocated counts as available.
@@ -390,7 +395,8 @@ fn check_free(file: &Path, needed: u64) -> Result<(), Refusal> {
     if free >= needed {
         return Ok(());
     }
-    let (file, dir) = (file.display(), dir.display());
+    let file = file.display();
+    let dir = dir.display();
     Err(Refusal::failed(format!(
         "{file} has to grow, and {dir} has {} free, not {}; free some space",
         bytes(free),

@@ -118,8 +118,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
 /// Those of these replicas that have failed, as their nodes say.
 async fn failed_replicas(ops: &Operations, mut replicas: Vec<(VolumeId, NodeId)>) -> Vec<(VolumeId, NodeId)> {
     let (volumes, nodes): (BTreeSet<_>, BTreeSet<_>) = replicas.iter().copied().unzip();
-    let (asked, scope) =
-        (nodes.into_iter().map(|node| (node, node)).collect(), Scope::Only(Vec::from_iter(volumes)));
+    let asked = nodes.into_iter().map(|node| (node, node)).collect();
+    let scope = Scope::Only(Vec::from_iter(volumes));
     let reports = ops.cluster.reports(asked, &scope, PROBE_INTERVAL).await;
     replicas.retain(|(volume, node)| {
         let own = reports.get(node).and_then(|report| report.of(*volume));
@@ -148,7 +148,8 @@ async fn take(
             return replicas::remove_from(ops, volume, node).await.map(drop);
         }
     };
-    let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
+    let wish = Wish::default();
+    let is_free = |node| volume.replica(node).is_none();
     let whole = volume.geometry.size() + volume.geometry.store_size();
     let needed = room::taken_by_primary(&ops.cluster, volume).await.unwrap_or(whole);
     let measured = Measured::now(ops, is_free).await;
@@ -183,7 +184,8 @@ mod tests {
 
     #[test]
     fn the_copy_stays_that_is_in_sync_first() {
-        let (old, new) = (NodeId(2), NodeId(4));
+        let old = NodeId(2);
+        let new = NodeId(4);
         let step = |in_sync: &[NodeId], under_way: bool, gone: &[NodeId]| {
             let mut volume = record();
             let primary = volume.primary.unwrap();

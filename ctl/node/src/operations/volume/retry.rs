@@ -24,7 +24,8 @@ pub(crate) async fn retried<F: Future<Output = Result<Done, Refusal>>>(
         |state: &ClusterState| state.volume_by_name(volume).map(|record| (record.id, record.epoch));
     let standing = || standing_in(&cluster.state());
     for _ in 1..TRIES_MAX {
-        let (before, result) = (standing(), command().await);
+        let before = standing();
+        let result = command().await;
         // Wait for the change that caused the refusal: this node may not have applied that change yet.
         let kind = result.as_ref().err().map(|refusal| refusal.kind);
         if kind == Some(RefusalKind::Overtaken) {

@@ -99,7 +99,8 @@ pub(super) async fn claim(
     size: u64,
     bytes: u64,
 ) -> Result<(), Refusal> {
-    let (state, pool) = (cluster.state(), site.and_then(Site::pool));
+    let state = cluster.state();
+    let pool = site.and_then(Site::pool);
     let has_limit = pool.is_some_and(|pool| state.pools.limits_of(pool).overbook_percent > 0);
     if bytes == 0 && !has_limit || matches!(site, Some(Site::Disk(_))) || state.level < Level::SPECS {
         return Ok(());
@@ -142,7 +143,8 @@ impl Handler<calls::ClaimRoom> for Operations {
             return Ok(());
         }
         // A copy that ends during the measurement still counts.
-        let (state, me) = (self.state(), self.config.id);
+        let state = self.state();
+        let me = self.config.id;
         let capacity = self.volumes.measure().await;
         let is_meant = |storage: &&StorageView| {
             storage.pool == pool && (pool.is_some() || self.config.dir.as_os_str() == storage.path.as_str())

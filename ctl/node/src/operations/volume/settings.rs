@@ -29,7 +29,8 @@ pub(crate) async fn set(
     if old.labels.get(OFFER_LABEL) != spec.labels.get(OFFER_LABEL).and_then(Option::as_ref) {
         spec::check_not_offered(&state, name, spec)?;
     }
-    let (volume, settings) = (old.id, spec.change.of(old.settings));
+    let volume = old.id;
+    let settings = spec.change.of(old.settings);
     let change = ClusterOp::ChangeSettings { volume, expected_epoch: old.epoch, settings };
     let mut parts = Vec::from_iter((settings != old.settings).then_some(change));
     parts.extend(spec::parts(ops, volume, spec).await?);
@@ -58,9 +59,11 @@ pub(crate) async fn set(
 
 /// A sentence for each part of a change, with the kind of its event if it gets one.
 fn tell(spec: &VolumeSpec, old: &VolumeRecord, new: &VolumeRecord) -> Vec<(Option<EventKind>, String)> {
-    let (name, mut told) = (&old.name, Vec::new());
+    let name = &old.name;
+    let mut told = Vec::new();
     if new.settings != old.settings {
-        let (view, checksums) = (SettingsView::from(new.settings), switch_word(new.settings.checksums));
+        let view = SettingsView::from(new.settings);
+        let checksums = switch_word(new.settings.checksums);
         let mut text = format!("volume {name} has its new settings: {view}, checksums {checksums}");
         if new.settings.checksums && !old.settings.checksums {
             text += &format!(
@@ -115,7 +118,8 @@ async fn check_no_bad_blocks(ops: &Arc<Operations>, record: &VolumeRecord) -> Re
     let volumes = status.volumes.iter().filter(|volume| volume.name == name);
     for volume in volumes {
         for replica in volume.replicas.iter().filter(|replica| volume.in_sync.contains(&replica.node)) {
-            let (node, bad) = (&replica.node, replica.checksums.as_ref().map(|sums| sums.bad_blocks));
+            let node = &replica.node;
+            let bad = replica.checksums.as_ref().map(|sums| sums.bad_blocks);
             let Some(bad) = bad else {
                 let text = format!(
                     "{node} does not say whether volume {name} has bad blocks; try again when it runs"

@@ -82,7 +82,9 @@ async fn reserve_or_plan(
     wanted: Option<u64>,
     dry_run: bool,
 ) -> Result<Done, Refusal> {
-    let (id, name, old) = (record.id, &record.name, size_of(record));
+    let id = record.id;
+    let name = &record.name;
+    let old = size_of(record);
     check_level(&ops.state(), Level::SNAPSHOTS, "keep snapshots")?;
     if wanted.is_none() && old > 0 {
         return Ok(done(&ops.cluster, id, format!("volume {name} has {} of snapshot space", bytes(old))));
@@ -215,8 +217,10 @@ async fn prepare(
     size: u64,
     any_size: bool,
 ) -> Result<Option<String>, Refusal> {
-    let (end, enough) = (Instant::now() + READY_TIMEOUT, if any_size { 1 } else { size });
-    let (id, store_id) = (before.id, |record: &VolumeRecord| record.geometry.store().map(|store| store.id));
+    let end = Instant::now() + READY_TIMEOUT;
+    let enough = if any_size { 1 } else { size };
+    let id = before.id;
+    let store_id = |record: &VolumeRecord| record.geometry.store().map(|store| store.id);
     let mut step: fn(Store) -> SpaceStep = SpaceStep::Begin;
     loop {
         let state = ops.state();
@@ -267,7 +271,8 @@ async fn tell_reserved(
     inventory(ops, id).await;
     let state = ops.state();
     let record = state.volumes.get(&id).ok_or_else(gone)?;
-    let (name, size) = (&record.name, size_of(record));
+    let name = &record.name;
+    let size = size_of(record);
     if size == 0 {
         return Err(format!(
             "the snapshot space of volume {name} was given up at once; see `blkrepl events`"
@@ -296,7 +301,8 @@ pub(super) async fn inventory(ops: &Operations, volume: VolumeId) -> Option<Inve
 
 /// Records a change of the space as an event, and has `status` show the room that is left.
 fn changed(ops: &Arc<Operations>, id: VolumeId, name: &str, text: String) -> Done {
-    let (state, measuring) = (ops.state(), Arc::clone(ops));
+    let state = ops.state();
+    let measuring = Arc::clone(ops);
     let replicas = state.volumes.get(&id).into_iter().flat_map(|record| &record.replicas);
     let nodes: Vec<NodeId> = replicas.map(|replica| replica.node).collect();
     task::spawn(async move { pools::measure(&measuring, &nodes, state.applied).await });
@@ -308,7 +314,8 @@ fn changed(ops: &Arc<Operations>, id: VolumeId, name: &str, text: String) -> Don
 async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Done, Refusal> {
     let state = ops.state();
     let record = find_volume(&state, name)?;
-    let (id, size) = (record.id, size_of(record));
+    let id = record.id;
+    let size = size_of(record);
     if size == 0 {
         ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("volume {name} has no snapshot space")));
@@ -341,7 +348,8 @@ fn loss(name: &str, inventory: Option<&Inventory>) -> Result<String, Refusal> {
         let meant =
             points.iter().filter(|listed| (listed.point.kind == PointKind::Snapshot) == keeps_content);
         let mut names: Vec<&str> = meant.rev().map(|listed| listed.point.name.as_str()).collect();
-        let (count, word) = (names.len(), if text.is_empty() { ", with" } else { " and" });
+        let count = names.len();
+        let word = if text.is_empty() { ", with" } else { " and" };
         if count > NAMES_MAX {
             names.truncate(NAMES_MAX);
             names.push("...");
@@ -381,7 +389,8 @@ mod tests {
 
     #[test]
     fn a_repeated_command_prepares_the_same_store_and_a_later_one_another() {
-        let (first, later) = (record(), VolumeRecord { epoch: Epoch(99), ..record() });
+        let first = record();
+        let later = VolumeRecord { epoch: Epoch(99), ..record() };
         assert_eq!(store_of(&first, STORE_SIZE_MIN), store_of(&record(), STORE_SIZE_MIN));
         assert_ne!(store_of(&first, STORE_SIZE_MIN).id, store_of(&later, STORE_SIZE_MIN).id);
     }

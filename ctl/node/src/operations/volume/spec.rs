@@ -34,7 +34,8 @@ pub(super) async fn parts(
     spec: &VolumeSpec,
 ) -> Result<Vec<ClusterOp>, Refusal> {
     let VolumeSpec { change, sharing, allow, restore_after_s, follow_writer, owner, labels } = spec.clone();
-    let (state, mut parts) = (ops.state(), Vec::new());
+    let state = ops.state();
+    let mut parts = Vec::new();
     if change.checksums == Some(true) {
         check_level(&state, Level::CHECKSUMS, "keep checksums")?;
     }

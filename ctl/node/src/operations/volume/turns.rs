@@ -64,7 +64,8 @@ impl Turn {
         wanted: &VolumeCreate,
         resumes: bool,
     ) -> Result<Option<Self>, Refusal> {
-        let (by, ticket) = (ops.cluster.me(), random_id().map_err(Refusal::failed)?);
+        let by = ops.cluster.me();
+        let ticket = random_id().map_err(Refusal::failed)?;
         let call =
             calls::AskTurn { wish: Box::new(TurnWish { wanted: wanted.clone(), by, ticket, resumes }) };
         let leader = ops.cluster.control.leader().filter(|_| ops.state().level >= Level::SPECS);
@@ -86,7 +87,8 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let (ops, from) = (Arc::clone(&self.ops), self.from);
+        let ops = Arc::clone(&self.ops);
+        let from = self.from;
         let call = calls::EndTurn { ticket: self.ticket, pauses: self.pauses };
         task::spawn(async move { ops.cluster.call(from, call, CALL_TIMEOUT).await.is_ok() });
     }
@@ -94,8 +96,10 @@ impl Drop for Turn {
 
 impl Handler<calls::AskTurn> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AskTurn) -> Result<Option<Granted>, Refusal> {
-        let (TurnWish { wanted, by, ticket, resumes }, asked) = (*call.wish, Instant::now());
-        let (turns, name) = (&self.reservations.turns, wanted.volume.clone());
+        let TurnWish { wanted, by, ticket, resumes } = *call.wish;
+        let asked = Instant::now();
+        let turns = &self.reservations.turns;
+        let name = wanted.volume.clone();
         let copies = wanted.copies.filter(|_| !resumes && self.state().volume_by_name(&name).is_none());
         // Only a choice of nodes waits for a measurement, which a node that is away delays.
         let mut measured = None;
@@ -110,7 +114,9 @@ impl Handler<calls::AskTurn> for Operations {
                 **last = Some((Instant::now(), Measured::now(self, |_| true).await));
             }
         }
-        let (view, mut given, state) = (self.cluster.control.leader_view(), lock(&turns.given), self.state());
+        let view = self.cluster.control.leader_view();
+        let mut given = lock(&turns.given);
+        let state = self.state();
         let is_alive = |Member { node, incarnation }| {
             view.as_ref().is_none_or(|view| {
                 view.leases.iter().any(|lease| {

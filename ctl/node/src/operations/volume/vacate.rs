@@ -31,8 +31,12 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) async fn vacate(ops: &Arc<Operations>, request: &VolumeVacate) -> Result<Done, Refusal> {
-    let (VolumeVacate { volume: name, node: host }, state, cluster) = (request, ops.state(), &ops.cluster);
-    let (volume, begun, mut heard) = (find_volume(&state, name)?.id, Instant::now(), Instant::now());
+    let VolumeVacate { volume: name, node: host } = request;
+    let state = ops.state();
+    let cluster = &ops.cluster;
+    let volume = find_volume(&state, name)?.id;
+    let begun = Instant::now();
+    let mut heard = Instant::now();
     let in_use = |why: &str| RefusalKind::InUse.with(format!("volume {name} is in use on {host}: {why}"));
     let node = state
         .node_by_name(host)
@@ -104,7 +108,8 @@ pub(crate) async fn tidy(ops: Arc<Operations>) {
     let mut pause = TIDY_INTERVAL;
     loop {
         sleep(pause).await;
-        let (marks, longer) = (Marks::of(&ops.config.dir), (pause * 2).min(TIDY_INTERVAL * 10));
+        let marks = Marks::of(&ops.config.dir);
+        let longer = (pause * 2).min(TIDY_INTERVAL * 10);
         pause = TIDY_INTERVAL;
         for name in task::spawn_blocking(move || marks.left_over()).await.unwrap_or_default() {
             if let Err(why) = run_outside(&ops, "tidy", &name).await {

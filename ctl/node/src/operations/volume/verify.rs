@@ -39,7 +39,8 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(28);
 
 /// Starts or resumes a verification run, and returns without waiting for its end.
 pub(crate) async fn begin(ops: &Arc<Operations>, wanted: Verify) -> Result<VerifyView, Refusal> {
-    let (state, name) = (ops.state(), wanted.volume.clone());
+    let state = ops.state();
+    let name = wanted.volume.clone();
     let volume = find_volume(&state, &name)?;
     let mut primary = primary_of(volume)?;
     check_in_sync(&state, volume).map_err(|refusal| {
@@ -220,7 +221,8 @@ impl Handler<calls::VerifyAllocation> for Operations {
             let until = volume.geometry.blocks();
             return Ok(Allocation { data: vec![(call.from, until)], until });
         }
-        let (path, geometry) = (self.volumes.place(volume).paths().data.clone(), volume.geometry);
+        let path = self.volumes.place(volume).paths().data.clone();
+        let geometry = volume.geometry;
         let found = task::spawn_blocking(move || Allocation::of(&path, geometry, call.from)).await;
         Ok(found.map_err(|error| error.to_string())?)
     }
@@ -299,7 +301,8 @@ async fn catch_up(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<(), Re
 /// As the primary, stores `run` in the in-memory record, unless a later primary has changed that record. Records an
 /// event if the run has ended.
 fn change(ops: &Operations, volume: &VolumeRecord, before: Option<&VerifyRecord>, run: VerifyRun) {
-    let (name, found) = (&volume.name, run.found);
+    let name = &volume.name;
+    let found = run.found;
     let event = match run.state {
         RunState::Running => None,
         _ if found.remains() => Some(NewEvent::new(

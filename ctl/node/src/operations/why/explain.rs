@@ -115,12 +115,13 @@ impl Case {
     }
 
     fn reason(&self, volume: &VolumeRecord, served: bool) -> String {
-        let (scene, name) = (&self.scene, &volume.name);
+        let scene = &self.scene;
+        let name = &volume.name;
         let votes = format!("{} of {} voters answer", scene.votes(), scene.voters.len());
         if !self.has_quorum() {
             let why = self.lost_quorum.clone().unwrap_or_else(|| format!("only {votes}; start the others"));
-            let (asked, ends) =
-                (self.name(self.asked), if served { "only until its lease ends" } else { "no quorum" });
+            let asked = self.name(self.asked);
+            let ends = if served { "only until its lease ends" } else { "no quorum" };
             return format!(
                 "{ends}: {why}. If only {asked} is cut off, this is out of date: ask another node"
             );
@@ -130,7 +131,8 @@ impl Case {
                 "an operator demoted it; `blkrepl promote {name}` on a node in sync gives it a primary"
             );
         };
-        let (who, end) = (self.name(primary.node), scene.forecast());
+        let who = self.name(primary.node);
+        let end = scene.forecast();
         if served {
             return format!("{who} is primary and has a lease; {votes}; {}", self.copies(volume));
         }
@@ -198,7 +200,8 @@ impl Case {
 
     /// Why a node may take over, or why not.
     fn verdict(&self, volume: &VolumeRecord, node: NodeId) -> Result<String, Refusal> {
-        let (scene, state) = (&self.scene, &self.scene.state);
+        let scene = &self.scene;
+        let state = &self.scene.state;
         if volume.replica(node).is_none() {
             let is_witness = state.nodes.get(&node).is_some_and(|node| node.kind == NodeKind::Witness);
             return Err(if is_witness { "is a witness" } else { "holds no replica" }.into());

@@ -89,7 +89,9 @@ impl Environment for Secured {
     }
 
     fn connect(&self, node: NodeId, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let (trust, paths, spares) = (Arc::clone(&self.trust), self.paths.clone(), Arc::clone(&self.spares));
+        let trust = Arc::clone(&self.trust);
+        let paths = self.paths.clone();
+        let spares = Arc::clone(&self.spares);
         Box::pin(async move {
             // Wait until the cluster state is loaded. The control plane connects as soon as it starts, and the list of
             // members in the TLS files may be far older than that state.
@@ -105,11 +107,15 @@ impl Environment for Secured {
     }
 
     fn listen(&self, _: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ControlListener>>> {
-        let (trust, others, binding) = (Arc::clone(&self.trust), self.others.clone(), self.binding);
+        let trust = Arc::clone(&self.trust);
+        let others = self.others.clone();
+        let binding = self.binding;
         Box::pin(async move {
             let (found, proven) = mpsc::channel(1);
             let admit = move |socket, from| {
-                let (trust, others, found) = (Arc::clone(&trust), others.clone(), found.clone());
+                let trust = Arc::clone(&trust);
+                let others = others.clone();
+                let found = found.clone();
                 async move {
                     match timeout(HANDSHAKE_TIMEOUT, greet(&trust, socket, from, &others)).await {
                         // The send fails only if the control plane has stopped.
@@ -150,7 +156,9 @@ async fn dial(
     }
     let socket = TcpStream::connect(&*names::lookup(&chosen.address).await?).await?;
     socket.set_nodelay(true)?;
-    let (trust, spares, chosen) = (Arc::clone(trust), Arc::clone(spares), chosen.clone());
+    let trust = Arc::clone(trust);
+    let spares = Arc::clone(spares);
+    let chosen = chosen.clone();
     if !trust.is_required() {
         return Ok(Box::new(UntilSecured(on_path(PeerConnection::Plain(socket), chosen), trust)));
     }

@@ -117,7 +117,8 @@ pub(super) async fn begins_line(stream: &mut BufReader<impl AsyncRead + Unpin>) 
 }
 
 async fn read_line<T: DeserializeOwned>(stream: impl AsyncRead + Unpin, len_max: u64) -> Option<T> {
-    let (mut reader, mut line) = (BufReader::new(stream.take(len_max)), Vec::new());
+    let mut reader = BufReader::new(stream.take(len_max));
+    let mut line = Vec::new();
     // Give up at once on other input: a node of another cluster sends frames, and a newline would never come.
     if !begins_line(&mut reader).await {
         return None;
@@ -167,7 +168,9 @@ pub(crate) async fn serve<F: Future<Output = Result<String, Refusal>> + Send>(
         if answering.len() >= APPLICANTS_MAX {
             answering.join_next().await;
         }
-        let (cluster, trust, admit) = (Arc::clone(&cluster), Arc::clone(&trust), admit.clone());
+        let cluster = Arc::clone(&cluster);
+        let trust = Arc::clone(&trust);
+        let admit = admit.clone();
         answering.spawn(timeout(JOIN_TIMEOUT, async move {
             let answer = answer(&cluster, &trust, key, from, question, admit).await;
             write_line(stream.get_mut(), &answer).await

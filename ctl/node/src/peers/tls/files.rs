@@ -128,7 +128,8 @@ impl Files {
             .with_context(|| format!("cannot use {}", self.0.join(MEMBERS).display()))?;
         let key =
             |name| self.read_key(name)?.with_context(|| format!("{} is gone", self.0.join(name).display()));
-        let (own, security) = (key(SERVER_KEY)?, &members.security);
+        let own = key(SERVER_KEY)?;
+        let security = &members.security;
         let only_votes =
             security.vote_only.iter().any(|id| security.nodes.get(id) == Some(&own.fingerprint()));
         let present = (!only_votes).then(|| key(CA_KEY)).transpose()?;

@@ -113,7 +113,8 @@ impl Trust {
         const OVERTAKEN: &str = "another `blkrepl secure` came first";
         let offered: Vec<Key> = offered.into_iter().collect();
         let _turn = self.adopting.lock().await;
-        let (members, held) = (self.members().context(OVERTAKEN)?, self.held());
+        let members = self.members().context(OVERTAKEN)?;
+        let held = self.held();
         let named = [Some(members.security.authority), members.security.next];
         let is_named = |key: &Key| named.contains(&Some(key.fingerprint()));
         anyhow::ensure!(offered.is_empty() || offered.iter().any(is_named), OVERTAKEN);
@@ -125,7 +126,8 @@ impl Trust {
         });
         let keys =
             Authorities { present: Some(present?.context("this node lacks the authority")?), next: next? };
-        let (files, key) = (self.files.clone(), self.key().await?);
+        let files = self.files.clone();
+        let key = self.key().await?;
         let save = move || files.save(&keys, &members).map(|()| keys);
         self.hold(task::spawn_blocking(save).await??.with_certificates()?, Arc::new(key))?;
         self.save_certificates().await
@@ -147,7 +149,8 @@ mod tests {
 
     #[test]
     fn a_node_without_a_clock_issues_no_certificate_that_has_expired() {
-        let (trust, now) = (founder().1, SystemTime::now());
+        let trust = founder().1;
+        let now = SystemTime::now();
         assert_eq!(trust.end_of(UNIX_EPOCH + Duration::from_secs(20)), None);
         assert_eq!(trust.end_of(now), Some(now + Duration::from_secs(365 * 24 * 3600)));
     }

@@ -132,7 +132,8 @@ impl Trust {
     ) -> anyhow::Result<()> {
         let _set_before = self.state.set(state);
         self.nbd_is_outside.store(nbd_is_outside, Ordering::Relaxed);
-        let (config, held) = (&self.config, self.held());
+        let config = &self.config;
+        let held = self.held();
         let fits = |known: &Security| {
             held.as_ref().is_some_and(|held| {
                 let mut named = [Some(known.authority), known.next].into_iter().flatten();
@@ -441,7 +442,8 @@ impl Trust {
 
     /// The keys of `[listen]` whose addresses serve other machines without TLS.
     fn insecure(&self) -> Vec<&'static str> {
-        let (config, plain) = (&self.config, !self.is_required());
+        let config = &self.config;
+        let plain = !self.is_required();
         let nbd = self.nbd_is_outside.load(Ordering::Relaxed) && config.tls.admits_plain_clients();
         let open = [
             ("listen.control", plain && !is_loopback(config.control.host())),
@@ -509,7 +511,8 @@ mod tests {
     #[test]
     fn the_digest_has_the_key_that_a_node_really_has_and_those_that_it_believes() {
         let trust = founder().1;
-        let (before, other) = (trust.digest(), Key::new().unwrap().fingerprint());
+        let before = trust.digest();
+        let other = Key::new().unwrap().fingerprint();
         lock(&trust.told).as_mut().unwrap().security.nodes.insert(NodeId(1), other);
         assert_eq!(trust.digest(), before);
         lock(&trust.told).as_mut().unwrap().security.nodes.insert(NodeId(2), other);

@@ -32,7 +32,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>, trust: Arc<Trust>) {
 /// Renews the node's certificate whenever a third of its lifetime has passed. Open connections are not affected.
 async fn renew(trust: &Trust) {
     let period = trust.config.tls.certificate_lifetime / 3;
-    let (mut saved, mut warned) = (false, false);
+    let mut saved = false;
+    let mut warned = false;
     loop {
         let turn = trust.adopting.lock().await;
         if let Some(held) =

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn the_sources_share_the_budget_for_as_long_as_they_ask() {
-        let (mut budget, start) = (Budget::default(), Nanos(0));
+        let mut budget = Budget::default();
+        let start = Nanos(0);
         (1..=3).for_each(|node| budget.note_source(start, NodeId(node)));
         assert_eq!((budget.part(start, false), budget.part(start, true)), (21, 16));
         (4..=100).for_each(|node| budget.note_source(start, NodeId(node)));

@@ -86,7 +86,8 @@ impl Queue {
             let new = Entry { claim, since: now, moved: now, is_stuck: false, shares: 0, ahead: 0 };
             let entry = self.entries.entry((volume, target)).or_insert(new);
             if claim.steps > entry.claim.steps {
-                (entry.moved, entry.is_stuck) = (now, false);
+                entry.moved = now;
+                entry.is_stuck = false;
                 self.doubted.remove(&target);
             }
             entry.claim = claim;
@@ -109,7 +110,8 @@ impl Queue {
             if entry.shares == 0 {
                 entry.moved = now;
             }
-            (entry.shares, entry.ahead) = (shares, if shares > 0 { 0 } else { ahead });
+            entry.shares = shares;
+            entry.ahead = if shares > 0 { 0 } else { ahead };
             if shares > 0 {
                 turns.entry(volume).or_default().push((target, shares));
             } else {
@@ -127,7 +129,8 @@ impl Queue {
                 if !entry.is_stuck {
                     self.doubted.insert(*target, now);
                 }
-                (entry.is_stuck, entry.since) = (true, now);
+                entry.is_stuck = true;
+                entry.since = now;
             }
         }
     }
@@ -140,7 +143,8 @@ fn allot(
     budget: u32,
     mut rooms: BTreeMap<NodeId, u32>,
 ) -> Vec<u8> {
-    let (mut shares, mut left) = (vec![0u8; ranked.len()], budget);
+    let mut shares = vec![0u8; ranked.len()];
+    let mut left = budget;
     // Raises the shares of a resync towards `wanted`, and returns whether it has got any more.
     let mut raise = |at: usize, wanted: u8| {
         let room = rooms.entry(ranked[at].0.1).or_insert(u32::MAX);

@@ -41,8 +41,8 @@ pub(crate) fn to_read(blocks: BlockRange, copies: Vec<Option<Allocation>>) -> (V
     data.sort_unstable();
     let mut ranges: Vec<BlockRange> = Vec::new();
     for (start, end) in data {
-        let (start, end) =
-            ((start / GRAIN * GRAIN).max(from), end.min(until).next_multiple_of(GRAIN).min(until));
+        let start = (start / GRAIN * GRAIN).max(from);
+        let end = end.min(until).next_multiple_of(GRAIN).min(until);
         match ranges.last_mut() {
             _ if start >= end => {}
             Some(last) if last.end() >= start => {
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn all_is_read_if_a_copy_does_not_say() {
-        let (blocks, holes) =
-            (BlockRange::between(5, 90), |until| Some(Allocation { data: Vec::new(), until }));
+        let blocks = BlockRange::between(5, 90);
+        let holes = |until| Some(Allocation { data: Vec::new(), until });
         assert_eq!(to_read(blocks, vec![holes(90), holes(u64::MAX)]), (vec![], 90));
         assert_eq!(to_read(blocks, vec![holes(90), None]), (vec![blocks], 90));
         assert_eq!(to_read(blocks, vec![holes(90), holes(5)]), (vec![blocks], 90));

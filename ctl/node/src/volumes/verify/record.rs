@@ -56,7 +56,8 @@ pub(crate) fn next_run(
     shape: VolumeLayout,
     now: u64,
 ) -> Result<Option<VerifyRun>, Refusal> {
-    let (name, source) = (&wanted.volume, wanted.repair.then(|| primary.to_owned()));
+    let name = &wanted.volume;
+    let source = wanted.repair.then(|| primary.to_owned());
     let by_majority = wanted.repair && wanted.from.is_none() && shape.has_votes();
     let new = VerifyRun { by_majority, ..VerifyRun::new(source, shape.size, now) };
     let Some(run) = before.filter(|_| !wanted.restart) else { return Ok(Some(new)) };
@@ -88,7 +89,8 @@ mod tests {
     use super::*;
 
     fn range(node: &str, offset: u64) -> RangeView {
-        let (node, primary) = (node.into(), "n1".into());
+        let node = node.into();
+        let primary = "n1".into();
         RangeView {
             offset,
             length: 10,
@@ -164,7 +166,8 @@ mod tests {
             );
             next.map(|run| run.map(|run| run.done_bytes)).map_err(|refusal| refusal.kind)
         };
-        let (look, repair) = (Verify::default(), Verify { repair: true, ..Verify::default() });
+        let look = Verify::default();
+        let repair = Verify { repair: true, ..Verify::default() };
         assert_eq!(next(Running, Some("n2"), &look), Ok(None));
         assert_eq!(next(Running, None, &repair), Err(RefusalKind::InUse));
         assert_eq!(next(Running, None, &Verify { restart: true, ..repair.clone() }), Ok(Some(0)));

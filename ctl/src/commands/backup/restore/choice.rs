@@ -18,7 +18,8 @@ impl RestoreArgs {
         all: &[Backup<'m>],
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
-        let (mut backup, names) = (self.backup(all, &volumes)?, self.names.as_ref().unwrap_or(&volumes));
+        let mut backup = self.backup(all, &volumes)?;
+        let names = self.names.as_ref().unwrap_or(&volumes);
         let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
         if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
             let text = format!(
@@ -40,7 +41,8 @@ impl RestoreArgs {
         };
         let status = invocation.status()?;
         let former = |name: &String| {
-            let (id, allowed) = (&status.volume(name)?.id, all.iter().filter(|backup| self.allows(backup)));
+            let id = &status.volume(name)?.id;
+            let allowed = all.iter().filter(|backup| self.allows(backup));
             Some(&allowed.flat_map(|backup| backup.0).rfind(|image| image.volume_id == *id)?.volume)
         };
         Ok(Some(names.iter().map(|name| former(name).unwrap_or(name).clone()).collect()))
@@ -52,7 +54,8 @@ impl RestoreArgs {
 
     /// The volumes to restore, in the order of the new names.
     fn volumes(&self, all: &[Backup<'_>], named: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
-        let (dir, mut known) = (self.from.display(), Vec::new());
+        let dir = self.from.display();
+        let mut known = Vec::new();
         for image in all.iter().rev().flat_map(|backup| backup.0) {
             if !known.contains(&image.volume) {
                 known.push(image.volume.clone());
@@ -121,7 +124,8 @@ impl RestoreArgs {
     fn backup<'m>(&self, all: &[Backup<'m>], volumes: &[String]) -> Result<Backup<'m>, Refusal> {
         let mut backups = all.to_vec();
         backups.retain(|backup| backup.covers(volumes));
-        let (dir, volumes) = (self.from.display(), volumes.join(","));
+        let dir = self.from.display();
+        let volumes = volumes.join(",");
         let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
             return Err(RefusalKind::NotFound.with(format!(
                 "no backup in {dir} has {volumes} at one instant; restore each by itself with --volume"

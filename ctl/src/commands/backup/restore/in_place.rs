@@ -65,7 +65,8 @@ impl Restore<'_> {
 
     /// The volume to overwrite. Unless `--as` names it, that is the very volume that was backed up, or an empty one.
     fn find<'s>(&self, part: &mut Part<'_>, status: &'s StatusView) -> Result<&'s VolumeView> {
-        let (image, is_named) = (part.image, self.args.names.is_some());
+        let image = part.image;
+        let is_named = self.args.names.is_some();
         let same = status.volumes.iter().find(|volume| volume.id == image.volume_id && !is_named);
         let missing =
             format!("no volume is named '{}'; without --in-place, the command creates it", part.name);
@@ -105,10 +106,10 @@ impl Restore<'_> {
         volumes: &[&VolumeView],
         enabled: &[String],
     ) -> Result<Vec<String>> {
-        let (is_restored, mut lines) =
-            (|name: &String| volumes.iter().any(|volume| volume.name == *name), Vec::new());
-        let (mut served, users) =
-            (Vec::new(), status.services.iter().filter(|it| it.volumes.iter().any(is_restored)));
+        let is_restored = |name: &String| volumes.iter().any(|volume| volume.name == *name);
+        let mut lines = Vec::new();
+        let mut served = Vec::new();
+        let users = status.services.iter().filter(|it| it.volumes.iter().any(is_restored));
         for service in users {
             let name = &service.name;
             if let Some(left) = service.volumes.iter().find(|volume| !is_restored(volume)) {
@@ -177,12 +178,14 @@ impl Restore<'_> {
 
     /// Reads a whole image, and makes room in the snapshot space. Returns the blocks in which the volume differs.
     fn compare(&self, part: &mut Part<'_>, volume: &VolumeView) -> Result<Ranges> {
-        let (name, export) = (&volume.name, self.fill_of(part, false).export(&volume.name));
+        let name = &volume.name;
+        let export = self.fill_of(part, false).export(&volume.name);
         // What a killed run has written must not vanish after it was found equal.
         let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
         writer.flush()?;
         let mut comparer = Comparer::open(self.invocation, &export, volume.size, self.interrupt)?;
-        let (mut differing, mut copied) = (Vec::new(), Vec::new());
+        let mut differing = Vec::new();
+        let mut copied = Vec::new();
         // A snapshot keeps whole chunks, and its store is usually laid out for less than a quarter of the volume.
         let chunk = blkrepl_snapshots::chunk_len_for(volume.size / 4);
         let mut count = counter(format!("comparing {name} with the backup"), &part.reader);
@@ -223,7 +226,8 @@ impl Restore<'_> {
     ) -> Result<Vec<String>> {
         let mut lines = Vec::new();
         for ((part, differing), volume) in parts.iter_mut().zip(differences).zip(volumes) {
-            let (export, size) = (self.fill_of(part, false).export(&part.name), part.image.size);
+            let export = self.fill_of(part, false).export(&part.name);
+            let size = part.image.size;
             let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
             part.reader.narrow(differing);
             let mut count = counter(format!("writing {}", part.name), &part.reader);
@@ -268,7 +272,8 @@ impl Restore<'_> {
     /// Opens the volumes again that this run has closed, if nothing was written to them. True if all are open then.
     fn undo(&self, parts: &[Part<'_>], volumes: &[&VolumeView]) -> Result<bool> {
         for (part, old) in parts.iter().zip(volumes).filter(|(_, old)| old.unfinished().is_none()) {
-            let (fill, volume) = (self.fill_of(part, false), old.name.clone());
+            let fill = self.fill_of(part, false);
+            let volume = old.name.clone();
             if self.invocation.volume(&volume)?.fill.as_ref() != Some(&fill) {
                 continue;
             }
@@ -299,7 +304,8 @@ impl Restore<'_> {
         unfinished: Option<PointId>,
         fill: Option<Fill>,
     ) -> Result<(), Refusal> {
-        let (volume, id) = (volume.name.clone(), volume.id.clone());
+        let id = volume.id.clone();
+        let volume = volume.name.clone();
         self.finish(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes: None }.into())
     }
 

@@ -147,8 +147,8 @@ impl RestoreArgs {
         let (backup, chosen) = self.choose(invocation, &all)?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
-        let (restore, mut parts) =
-            (Restore { args: self, invocation, interrupt, directory, backup }, Vec::new());
+        let restore = Restore { args: self, invocation, interrupt, directory, backup };
+        let mut parts = Vec::new();
         for (image, name) in chosen {
             let reader = ImageReader::open(directory, image)?;
             if !self.despite_damage {
@@ -161,7 +161,8 @@ impl RestoreArgs {
             tell(Some(directory));
         }
         let (mut lines, services) = filled?;
-        let (mut volumes, mut others) = (Vec::new(), namesakes(&all));
+        let mut volumes = Vec::new();
+        let mut others = namesakes(&all);
         for Part { image, name, loss, before, .. } in parts {
             lines.extend(
                 loss.as_ref().map(|loss| format!("{name} IS NOT WHOLE: {loss}; check its file system")),

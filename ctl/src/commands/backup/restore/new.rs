@@ -15,7 +15,8 @@ impl Restore<'_> {
     /// Returns the lines to print, and the services that are starting.
     pub(super) fn fill_new(&self, parts: &mut [Part<'_>]) -> Result<(Vec<String>, Vec<String>)> {
         self.invocation.catch_up();
-        let (setup, status) = (description::read(self.directory, self.backup), self.invocation.status()?);
+        let setup = description::read(self.directory, self.backup);
+        let status = self.invocation.status()?;
         if self.args.names.is_some() {
             return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
         }
@@ -46,8 +47,9 @@ impl Restore<'_> {
                 && Comparer::of_snapshot(self.invocation, volume, &point, self.interrupt)?.is_blank()?
             {
                 // By the bookmark, the schedule knows that this period is done.
-                let (volumes, name, keep_bookmark) =
-                    (vec![volume.into()], point.name, Some(point.id) == newest);
+                let volumes = vec![volume.into()];
+                let name = point.name;
+                let keep_bookmark = Some(point.id) == newest;
                 self.invocation.ask(&request::SnapshotDelete {
                     volumes,
                     name,
@@ -78,9 +80,11 @@ impl Restore<'_> {
     }
 
     fn fill_all(&self, parts: &mut [Part<'_>], setup: &Setup, status: &StatusView) -> Result<Vec<String>> {
-        let (mut planned, mut lines) = (Vec::new(), Vec::new());
+        let mut planned = Vec::new();
+        let mut lines = Vec::new();
         for part in parts.iter_mut() {
-            let (image, name) = (part.image, &part.name);
+            let image = part.image;
+            let name = &part.name;
             let mut wanted =
                 self.args.placement.request_with_data(name, image.size, || Ok(part.reader.data_bytes()))?;
             self.inherit(&mut wanted, setup.volumes.get(&image.volume), status);

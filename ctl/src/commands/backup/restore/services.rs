@@ -26,10 +26,8 @@ impl Restore<'_> {
         for name in services.iter().filter(|_| !self.args.confirm.is_dry_run()) {
             self.steer(name, &ServiceAction::Stop)?;
             console::err(format_args!("stopping service {name}"));
-            let (ended, all) = (
-                action::wait(self.invocation, name, &ServiceAction::Stop, None),
-                action::all(self.invocation)?,
-            );
+            let ended = action::wait(self.invocation, name, &ServiceAction::Stop, None);
+            let all = action::all(self.invocation)?;
             let service = action::find(&all, name)?;
             if service.state != ServiceState::Stopped {
                 ended?;

@@ -24,7 +24,8 @@ impl Restore<'_> {
         described: Option<&Volume>,
         status: &StatusView,
     ) {
-        let (given, is_copy) = (self.args.placement.durability, self.args.names.is_some());
+        let given = self.args.placement.durability;
+        let is_copy = self.args.names.is_some();
         if let Some(found) = status.volume(&wanted.volume) {
             wanted.durability = given.unwrap_or(found.durability);
             // A cluster file may be newer than the backup.
@@ -32,8 +33,8 @@ impl Restore<'_> {
             return;
         }
         let Some(old) = described else { return };
-        (wanted.durability, wanted.checksums) =
-            (given.unwrap_or(old.durability), wanted.checksums.or(old.checksums));
+        wanted.durability = given.unwrap_or(old.durability);
+        wanted.checksums = wanted.checksums.or(old.checksums);
         if is_copy || status.feature_level < Level::SPECS.into() {
             return;
         }
@@ -66,8 +67,8 @@ impl Restore<'_> {
         lines: &mut Vec<String>,
         starting: &mut Vec<String>,
     ) -> Result<()> {
-        let (is_restored, mut requests) =
-            (|name: &String| parts.iter().any(|part| part.name == *name), Vec::new());
+        let is_restored = |name: &String| parts.iter().any(|part| part.name == *name);
+        let mut requests = Vec::new();
         let mut known = Vec::from_iter(status.services.iter().map(|service| service.name.clone()));
         let mut services =
             Vec::from_iter(setup.services.clone().into_iter().filter(|(name, _)| !known.contains(name)));

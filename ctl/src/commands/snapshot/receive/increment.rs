@@ -80,7 +80,8 @@ fn is_mark(point: &PointView) -> bool {
 /// The points are read before the attachment, so no mark among them belongs to a command that still runs.
 fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointView)> {
     let Target { invocation, volume, header, .. } = *target;
-    let (name, since) = (&header.name, &base.name);
+    let name = &header.name;
+    let since = &base.name;
     let needs = |why: String| {
         format!("{why}. This stream holds only the changes from {since} to {name}; receive {since} first")
     };
@@ -102,7 +103,8 @@ fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointVie
         return Err(RefusalKind::Exists.with(text).into());
     }
     if view.size > header.size {
-        let (has, had) = (bytes(view.size), bytes(header.size));
+        let has = bytes(view.size);
+        let had = bytes(header.size);
         let text =
             format!("volume {volume} has {has} and cannot shrink to the {had} of {name}; use a new volume");
         return Err(Refusal::invalid(text).into());
@@ -123,7 +125,9 @@ fn begin(
     base: &PointView,
     covered: &ChangeSet,
 ) -> Result<PointView> {
-    let (volume, name, id) = (target.volume, &target.header.name, mark_id(target));
+    let volume = target.volume;
+    let name = &target.header.name;
+    let id = mark_id(target);
     let name =
         format!("{}{UNFINISHED_SUFFIX}", &name[..name.len().min(NAME_LEN_MAX - UNFINISHED_SUFFIX.len())]);
     let own = points.points.iter().find(|point| point.id == id);

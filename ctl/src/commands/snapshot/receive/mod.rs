@@ -107,8 +107,8 @@ impl SnapshotReceiveArgs {
 
     fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
         let Target { invocation, interrupt, volume, header } = *target;
-        let (wanted, what) =
-            (self.placement.request(volume, header.size), format!("the snapshot {}", header.name));
+        let wanted = self.placement.request(volume, header.size);
+        let what = format!("the snapshot {}", header.name);
         let new = NewVolume::plan(invocation, wanted, header.id, what, interrupt).map_err(|error| {
             retold(&error, |why| format!("{why}. This is a full stream, which creates its volume"))
         })?;
@@ -145,7 +145,8 @@ impl Target<'_> {
 
     /// The request for a snapshot of the volume.
     fn point(&self, name: &str, id: PointId) -> request::SnapshotCreate {
-        let (volumes, name) = (vec![self.volume.to_owned()], name.to_owned());
+        let volumes = vec![self.volume.to_owned()];
+        let name = name.to_owned();
         request::SnapshotCreate {
             volumes,
             name,
@@ -160,7 +161,8 @@ impl Target<'_> {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        let (volumes, name) = (vec![self.volume.to_owned()], name.to_owned());
+        let volumes = vec![self.volume.to_owned()];
+        let name = name.to_owned();
         self.invocation.ask(&request::SnapshotDelete { volumes, name, ..Default::default() })?;
         Ok(())
     }

@@ -139,7 +139,9 @@ impl App {
             self.trend.pop_front();
         }
         self.trend.push_back(self.overview.load.map(|load| load.all_requests()));
-        (self.status, self.time_ms, self.lost) = (status, time_ms, None);
+        self.status = status;
+        self.time_ms = time_ms;
+        self.lost = None;
         self.relist();
     }
 
@@ -156,7 +158,8 @@ impl App {
 
     fn relist(&mut self) {
         let typed = VolumeFilter::typed(&self.search);
-        let (is_given, is_typed) = (self.filter.on(&self.status), typed.on(&self.status));
+        let is_given = self.filter.on(&self.status);
+        let is_typed = typed.on(&self.status);
         let listed = self.status.volumes.iter().filter(|volume| is_given(volume) && is_typed(volume));
         self.listed = listed.map(|volume| volume.name.clone()).collect();
         let items = self.items();
@@ -289,7 +292,9 @@ impl App {
             (KeyCode::Char('d' | 'u'), _) => hint("Select a machine first. Tab goes to the next list."),
             _ => return None,
         };
-        (self.dialog, self.scroll, self.is_typing) = (Some(dialog), 0, false);
+        self.dialog = Some(dialog);
+        self.scroll = 0;
+        self.is_typing = false;
         None
     }
 
@@ -354,7 +359,8 @@ impl App {
     fn run(&mut self, slot: JobKind, words: Vec<String>) -> KeyAction {
         let command = format!("blkrepl {}", words.join(" "));
         self.outputs[slot as usize] = Some(CommandOutput { command, ..CommandOutput::default() });
-        (self.dialog, self.scroll) = (Some(Dialog::Output(slot)), 0);
+        self.dialog = Some(Dialog::Output(slot));
+        self.scroll = 0;
         KeyAction::Run(slot, words)
     }
 }

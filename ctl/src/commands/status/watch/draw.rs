@@ -84,9 +84,11 @@ struct List {
 
 pub(super) fn draw(frame: &mut Frame, app: &mut App, theme: Theme, now_ms: u64) {
     let area = frame.area();
-    let (width, height) = (usize::from(area.width), usize::from(area.height));
+    let width = usize::from(area.width);
+    let height = usize::from(area.height);
     let mut lines = head(app, width, now_ms);
-    let (foot, body_starts) = (foot(app, width), lines.len());
+    let foot = foot(app, width);
+    let body_starts = lines.len();
     let room = height.saturating_sub(lines.len() + foot.len());
     let lists = lists(app, width);
     let heights = share(room, &lists);
@@ -211,7 +213,8 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
             output.succeeded.map_or(Severity::Busy, |good| if good { Severity::Good } else { Severity::Bad });
         Line::from(vec![" o".bold(), format!(" {}", details::outcome(output)).fg(colour(level))])
     });
-    let (listed, all) = (app.volumes().count(), app.overview.volumes.len());
+    let listed = app.volumes().count();
+    let all = app.overview.volumes.len();
     let search = (app.is_typing || !app.search.is_empty() || listed < all).then(|| {
         let (cursor, keys) = if app.is_typing { ("_", "; Enter keeps, Esc clears") } else { ("", "") };
         let count = format!("  {listed} of {all} volumes{keys}");
@@ -240,8 +243,8 @@ fn lists(app: &App, width: usize) -> [List; 4] {
     let machine = |m: &NodeSummary| (Item::Machine(m.name.clone()), m.level, machine_row(m));
     let volume = |v: &VolumeSummary| (Item::Volume(v.name.clone()), v.level, volume_row(v));
     let service = |s: &ServiceSummary| {
-        let (state, node) =
-            (s.state.clone().fg(colour(s.level)), s.node.clone().unwrap_or_else(|| "-".into()));
+        let state = s.state.clone().fg(colour(s.level));
+        let node = s.node.clone().unwrap_or_else(|| "-".into());
         let cells = vec![s.name.clone().into(), state.into(), node.into(), s.detail.clone().into()];
         (Item::Service(s.name.clone()), s.level, cells)
     };
@@ -339,7 +342,8 @@ fn copy(copy: &ReplicaSummary) -> [Span<'static>; 2] {
 /// Divides `room` screen lines among the lists. The selected list comes first, and some lines are left for events
 /// if there is space.
 fn share(room: usize, lists: &[List; 4]) -> [usize; 4] {
-    let (mut heights, mut left) = ([0; 4], room);
+    let mut heights = [0; 4];
+    let mut left = room;
     let mut give = |at: usize, rows: usize, spare: usize| {
         let rows = rows.min(lists[at].lines.len() - 1);
         // A list that shows any row needs two more lines, for its heading and its column titles.

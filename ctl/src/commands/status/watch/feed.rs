@@ -34,7 +34,8 @@ impl Feed {
 
     pub(super) fn read(&mut self) -> Result<Reading, ClientError> {
         let status = client::status(&self.socket)?;
-        let (at, time_ms) = (Instant::now(), wall_ms());
+        let at = Instant::now();
+        let time_ms = wall_ms();
         let history =
             match client::ask(&self.socket, &request::History { after: self.last_entry }, STATUS_TIMEOUT) {
                 // A cluster with a node of an earlier release has no history.

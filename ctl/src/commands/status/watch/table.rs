@@ -83,7 +83,8 @@ fn cut(cell: Line<'static>, width: usize) -> Line<'static> {
 
 /// Breaks text into lines of at most `width` characters, at a blank where there is one.
 pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
-    let (width, mut lines) = (width.max(1), Vec::new());
+    let width = width.max(1);
+    let mut lines = Vec::new();
     for line in text.trim_end().lines() {
         let all: Vec<char> = line.chars().collect();
         let mut rest = all.as_slice();

@@ -83,7 +83,8 @@ fn show(
     inputs: &Receiver<TerminalInput>,
     interrupt: &Interrupt,
 ) -> io::Result<()> {
-    let (theme, mut jobs) = (theme(), [None::<ChildCommand>, None]);
+    let theme = theme();
+    let mut jobs = [None::<ChildCommand>, None];
     let mut painted: Option<Instant> = None;
     while !interrupt.is_set() {
         for (job, output) in jobs.iter_mut().zip(&mut app.outputs) {
@@ -119,8 +120,8 @@ fn show(
                         jobs[at] = None;
                         match (ChildCommand::start(socket, &words), &mut app.outputs[at]) {
                             (Err(error), Some(output)) => {
-                                (output.said, output.succeeded) =
-                                    (format!("cannot start it: {error}"), Some(false));
+                                output.said = format!("cannot start it: {error}");
+                                output.succeeded = Some(false);
                             }
                             (started, _) => jobs[at] = started.ok(),
                         }

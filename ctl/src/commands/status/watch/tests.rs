@@ -243,7 +243,8 @@ fn a_search_narrows_the_list_of_volumes_and_its_letters_are_no_commands() {
 fn of_64_nodes_a_small_screen_shows_the_dead_one_with_its_zone_and_the_silent_hosts() {
     let mut status = cluster(20);
     for id in 4..=64 {
-        let (name, zone) = (format!("n{id}"), Some(format!("rack{}", id % 4)));
+        let name = format!("n{id}");
+        let zone = Some(format!("rack{}", id % 4));
         status.nodes.push(blkrepl_api::NodeView {
             id,
             name,

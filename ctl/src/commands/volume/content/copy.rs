@@ -38,9 +38,11 @@ pub(super) fn has_other_files(mounted: Mounted) -> Result<bool> {
 
 /// Fills the file system, writes it out, and unmounts it.
 pub(super) fn copy(source: &Source, mounted: Mounted, interrupt: &Interrupt) -> Result<()> {
-    let (root, stage) = (mounted.root(), mounted.root().join(STAGE));
+    let root = mounted.root();
+    let stage = mounted.root().join(STAGE);
     // `syncfs` reports the write errors since its descriptor was opened.
-    let (top, empty) = (File::open(&root)?, statvfs(&root)?);
+    let top = File::open(&root)?;
+    let empty = statvfs(&root)?;
     source.check_room(empty.f_bavail * empty.f_frsize, empty.f_ffree)?;
     let mut due = PROGRESS_INTERVAL;
     tool::run("the copy", &mut cp(&source.dir, &stage), |age| {

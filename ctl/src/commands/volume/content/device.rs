@@ -88,9 +88,11 @@ impl Device {
         command.args(["map", volume, "--give-up-after", &PRIMARY_TIMEOUT.as_secs().to_string()]);
         command.arg("--config").arg(config).env("BLKREPL_LOG", "warn").env_remove("NOTIFY_SOCKET");
         let output = tool::capture(&mut command)?;
-        let (mut keeper, begun) = (Keeper(command.spawn().context("cannot run setpriv")?), Instant::now());
+        let mut keeper = Keeper(command.spawn().context("cannot run setpriv")?);
+        let begun = Instant::now();
         loop {
-            let (has_ended, printed) = (keeper.0.try_wait()?.is_some(), tool::printed(&output)?);
+            let has_ended = keeper.0.try_wait()?.is_some();
+            let printed = tool::printed(&output)?;
             if has_ended || begun.elapsed() > PRIMARY_TIMEOUT {
                 bail!("it cannot be mapped: {}", tool::excerpt(printed.lines().last().unwrap_or_default()));
             }
@@ -124,9 +126,12 @@ impl Device {
     /// Whether the whole volume holds only zeroes.
     pub(super) fn is_zeroed(&self, interrupt: &Interrupt) -> Result<bool> {
         let unread = || format!("cannot read {}", self.node.display());
-        let (mut file, zeroes) = (File::open(&self.node).with_context(unread)?, vec![0; 1 << 20]);
-        let (mut chunk, mut seen) = (zeroes.clone(), 0);
-        let (mut progress, begun) = (ProgressLine::default(), Instant::now());
+        let mut file = File::open(&self.node).with_context(unread)?;
+        let zeroes = vec![0; 1 << 20];
+        let mut chunk = zeroes.clone();
+        let mut seen = 0;
+        let mut progress = ProgressLine::default();
+        let begun = Instant::now();
         loop {
             ensure!(!interrupt.is_set(), "interrupted; nothing was changed");
             let len = file.read(&mut chunk).with_context(unread)?;

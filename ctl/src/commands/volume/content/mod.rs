@@ -80,7 +80,8 @@ impl ContentArgs {
         wanted: &VolumeCreate,
         kind: FileSystem,
     ) -> Result<Done> {
-        let (name, record) = (wanted.volume.as_str(), self.record(kind));
+        let name = wanted.volume.as_str();
+        let record = self.record(kind);
         check_wish(wanted, kind)?;
         invocation.catch_up();
         let status = invocation.status()?;
@@ -125,7 +126,8 @@ impl ContentArgs {
         done.text += &format!("\nits {} file system {what}", kind.word());
         device.unmap().with_context(|| format!("volume {name} is finished, but still mapped"))?;
         if status.feature_level >= Level::SPECS.into() {
-            let (volume, id) = (name.into(), invocation.volume(name)?.id);
+            let volume = name.into();
+            let id = invocation.volume(name)?.id;
             invocation.ask(&request::VolumeFill {
                 volume,
                 id,
@@ -139,7 +141,8 @@ impl ContentArgs {
 }
 
 fn check_wish(wanted: &VolumeCreate, kind: FileSystem) -> Result<(), Refusal> {
-    let (word, least) = (kind.word(), kind.size_min());
+    let word = kind.word();
+    let least = kind.size_min();
     if wanted.spec.sharing == Some(SharingWord::Shared) {
         return Err(Refusal::invalid(format!(
             "{word} is destroyed if several hosts share it; leave --sharing out"
@@ -153,7 +156,8 @@ fn check_wish(wanted: &VolumeCreate, kind: FileSystem) -> Result<(), Refusal> {
 
 /// The volume, if an earlier run of the command may have created it. Fails if it cannot be that volume.
 fn existing<'s>(status: &'s StatusView, wanted: &VolumeCreate) -> Result<Option<&'s VolumeView>, Refusal> {
-    let (name, asked) = (wanted.volume.as_str(), &status.asked);
+    let name = wanted.volume.as_str();
+    let asked = &status.asked;
     if status.nodes.iter().any(|node| node.name == *asked && node.kind == NodeKind::Witness) {
         return Err(Refusal::invalid(format!("{asked} is a witness; --fs and --from-dir need a data node")));
     }

@@ -90,7 +90,8 @@ impl Source {
         let number = mounts::at(&own, &self.dir).map(|mount| &mount.number);
         let ids: HashSet<u64> =
             mounts::everywhere().iter().filter(|mount| Some(&mount.number) == number).map(|m| m.id).collect();
-        let (callers, prefix) = (callers(), format!(" {}/", self.dir.display()));
+        let callers = callers();
+        let prefix = format!(" {}/", self.dir.display());
         mounts::processes().find_map(|(pid, process)| {
             let is_inside = |link: &Path| fs::read_link(link).is_ok_and(|to| to.starts_with(&self.dir));
             let is_ours =

@@ -133,17 +133,19 @@ impl Model for Hosts {
     }
 
     fn next_state(&self, old: &State, action: Action) -> Option<State> {
-        let (mut state, mut seen) =
-            (old.clone(), self.volume(old.lagging.as_ref().unwrap_or(&old.committed)));
+        let mut state = old.clone();
+        let mut seen = self.volume(old.lagging.as_ref().unwrap_or(&old.committed));
         match action {
             Action::Change(op) => {
                 self.commit(&mut state, |cluster| apply(cluster, INDEX, VOL, op))?;
-                (state.lagging, state.changes) = (Some(old.committed.clone()), old.changes + 1);
+                state.lagging = Some(old.committed.clone());
+                state.changes = old.changes + 1;
             }
             Action::Fence => drop(self.fence(&mut state)),
             Action::Break(at) => state.devices[at].is_connected = false,
             Action::Connect(at) => {
-                let (host, Device { tenure, has_lost, .. }) = (HOSTS[at], old.devices[at]);
+                let host = HOSTS[at];
+                let Device { tenure, has_lost, .. } = old.devices[at];
                 if tenure.is_some_and(|mine| seen.outlived(host, mine).is_some()) {
                     state.broken = Some("a device whose host has kept the grant is refused");
                     return (!has_lost).then_some(state);
@@ -152,7 +154,8 @@ impl Model for Hosts {
                 if !seen.lets_in(host) {
                     seen = self.attach(&mut state, at, tenure, false)?;
                 }
-                (state.devices[at].tenure, state.devices[at].is_connected) = (seen.tenure_of(host), true);
+                state.devices[at].tenure = seen.tenure_of(host);
+                state.devices[at].is_connected = true;
             }
             Action::Write(at) => {
                 if seen.is_unwritten() {

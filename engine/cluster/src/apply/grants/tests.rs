@@ -22,7 +22,8 @@ fn op(line: &str) -> ClusterOp {
             GrantOp::Lapse { host: host.into(), pair: pair.parse().unwrap(), by: member(1, 1) }
         }
         ["attach", host] => {
-            let (client, by) = (host.into(), member(1, 1));
+            let client = host.into();
+            let by = member(1, 1);
             return ClusterOp::Attach { volume: VOL, client, by, tenure: None, writes: true };
         }
         ["share"] => return ClusterOp::Share { volume: VOL, shared: true },

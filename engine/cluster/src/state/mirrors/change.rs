@@ -183,7 +183,8 @@ impl Mirror {
         match (change, self.role) {
             (Change::Adjust(adjustment), _) => next.adjust(adjustment),
             (Change::Invite { hash, expires, dials }, _) => {
-                (next.far.pairing, next.far.dials) = (Some(Pairing::Invited { hash, expires }), dials);
+                next.far.pairing = Some(Pairing::Invited { hash, expires });
+                next.far.dials = dials;
             }
             (Change::Rejoin(far), _) => next.far = far,
             (Change::Compare { repairs, time }, _) => {
@@ -193,7 +194,8 @@ impl Mirror {
             (Change::SetVolumes { volumes, service }, Role::Source) => {
                 next.set_volumes(name, &volumes)?;
                 next.roster.served.retain(|_| volumes == self.volumes);
-                (next.roster.follows, next.roster.service) = (service.is_some(), service);
+                next.roster.follows = service.is_some();
+                next.roster.service = service;
             }
             (Change::SetVolumes { .. }, role) => {
                 let role = role.sentence(name);
@@ -241,7 +243,8 @@ impl Mirror {
                 next.follow(recovery);
             }
             (Change::RolledBack { era }, Role::Promoting) if era == self.era => {
-                (next.role, next.recovery) = (Role::Source, None);
+                next.role = Role::Source;
+                next.recovery = None;
             }
             (Change::RolledBack { era }, Role::Dissolving) if era == self.era => return Ok(None),
             (Change::Close | Change::Follow { .. } | Change::RolledBack { .. }, _) => return Err(outdated()),
@@ -253,7 +256,8 @@ impl Mirror {
                 if session <= self.session {
                     return Err(Refused::Overtaken("another session has begun".into()));
                 }
-                (next.session, next.far.nodes) = (session, nodes);
+                next.session = session;
+                next.far.nodes = nodes;
             }
             (Change::Step { session, step }, _) if self.is_current(session) => next.take_step(step)?,
             (Change::Step { .. }, _) => return Err(Refused::Overtaken("another session has begun".into())),
@@ -277,7 +281,9 @@ impl Mirror {
     /// Becomes the standby. Content with an unfinished volume is no state to return to [P40].
     fn follow(&mut self, recovery: RecoveryPoint) {
         let is_whole = std::mem::take(&mut self.roster.unfinished).is_empty();
-        (self.role, self.recovery, self.far_time) = (STANDBY, is_whole.then_some(recovery), None);
+        self.role = STANDBY;
+        self.recovery = is_whole.then_some(recovery);
+        self.far_time = None;
         self.roster.former.clear();
     }
 
@@ -298,7 +304,9 @@ impl Mirror {
 
     /// Takes a role by an operator's word. That ends the session, and voids the position [P21].
     fn take_role(&mut self, role: Role, era: u64) {
-        (self.role, self.era, self.position) = (role, era, None);
+        self.role = role;
+        self.era = era;
+        self.position = None;
         self.end_session();
     }
 
@@ -312,7 +320,9 @@ impl Mirror {
         }
         if !self.far.knows(key) {
             // What is known of the old far site does not hold for a new one.
-            (self.comparison, self.roster.far, self.roster.has_lost) = (None, None, false);
+            self.comparison = None;
+            self.roster.far = None;
+            self.roster.has_lost = false;
         }
         self.far.pairing.take_if(|pairing| is_invited || matches!(pairing, Pairing::Joining { .. }));
         Ok(())
@@ -321,24 +331,33 @@ impl Mirror {
     fn take_step(&mut self, step: Step) -> Result<(), Refused> {
         match (step, self.role) {
             (Step::Learn { nodes, settings }, _) => {
-                (self.far.nodes, self.settings) = (nodes, self.settings.merged(settings))
+                self.far.nodes = nodes;
+                self.settings = self.settings.merged(settings);
             }
             (Step::Compared(comparison), _) => self.comparison = self.comparison.take().max(Some(comparison)),
             (Step::Hear { contact, far_time }, _) => {
-                (self.contact, self.far_time) = (Some(contact), far_time)
+                self.contact = Some(contact);
+                self.far_time = far_time;
             }
             (Step::Supersede { era }, Role::Source | Role::Leaving { .. } | Role::Superseded)
                 if era >= self.era =>
             {
-                (self.role, self.era, self.far_time) = (Role::Superseded, era, None);
+                self.role = Role::Superseded;
+                self.era = era;
+                self.far_time = None;
             }
             // No client has written yet, so there is nothing to give up.
             (Step::Supersede { era }, Role::Promoting) | (Step::Adopt { era }, Role::Standby { .. })
                 if era >= self.era =>
             {
-                (self.role, self.era, self.position) = (STANDBY, era, None);
+                self.role = STANDBY;
+                self.era = era;
+                self.position = None;
             }
-            (Step::Advance(position), STANDBY) => (self.position, self.is_blank) = (Some(position), false),
+            (Step::Advance(position), STANDBY) => {
+                self.position = Some(position);
+                self.is_blank = false;
+            }
             (Step::Outlined(far), role) => {
                 if let Some(far) = far.as_ref().filter(|_| role == STANDBY) {
                     self.roster.service.clone_from(&far.service);
@@ -351,15 +370,22 @@ impl Mirror {
                 if !self.roster.next.is_empty() {
                     self.take_volumes(self.carried());
                 }
-                (self.position, self.recovery, self.common) = (Some(*position), Some(recovery), Some(common));
+                self.position = Some(*position);
+                self.recovery = Some(recovery);
+                self.common = Some(common);
             }
             (Step::LoseRecovery, STANDBY) => self.recovery = None,
             (Step::Hand { recovery, common }, Role::Leaving { is_closed: true }) => {
-                (self.role, self.era) = (Role::Standby { has_handed: true }, self.era.saturating_add(1));
-                (self.recovery, self.common, self.far_time) = (Some(recovery), Some(common), None);
+                self.role = Role::Standby { has_handed: true };
+                self.era = self.era.saturating_add(1);
+                self.recovery = Some(recovery);
+                self.common = Some(common);
+                self.far_time = None;
             }
             (Step::TakeOver { era }, STANDBY) if era > self.era && self.recovery.is_some() => {
-                (self.role, self.era, self.position) = (Role::Promoting, era, None);
+                self.role = Role::Promoting;
+                self.era = era;
+                self.position = None;
             }
             _ => return Err(outdated()),
         }

@@ -76,7 +76,8 @@ impl Comparison {
 
     /// Stops it, because the mirror's volumes change. `moved` gives the new place of each volume that stays.
     pub(super) fn rearrange(&mut self, moved: impl Fn(usize) -> Option<usize>) {
-        (self.number, self.state) = (self.number.saturating_add(1), ComparisonState::Stopped);
+        self.number = self.number.saturating_add(1);
+        self.state = ComparisonState::Stopped;
         self.flaws.retain_mut(|flaw| {
             let total = if flaw.is_unreadable { &mut self.unreadable } else { &mut self.differing };
             let place = moved(flaw.start.volume);
@@ -96,7 +97,8 @@ impl Comparison {
 
     /// Counts blocks of the volume at the cursor that stay flawed.
     pub fn note(&mut self, blocks: &Range<u64>, is_unreadable: bool) {
-        let (start, count) = (Cursor { block: blocks.start, ..self.cursor }, blocks.end - blocks.start);
+        let start = Cursor { block: blocks.start, ..self.cursor };
+        let count = blocks.end - blocks.start;
         let total = if is_unreadable { &mut self.unreadable } else { &mut self.differing };
         *total = total.saturating_add(count);
         self.flaws.push(Flaw { start, count, is_unreadable });

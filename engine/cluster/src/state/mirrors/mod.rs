@@ -66,7 +66,8 @@ impl ClusterState {
             [&mirror.roster.former, &mirror.roster.next].map(|all| all.first().map(|(_, id)| id));
         let firsts =
             [former, mirror.volumes.first(), next].into_iter().filter_map(|id| self.volumes.get(id?));
-        let (nodes, mut seen) = (firsts.flat_map(|first| &first.replicas).map(|at| at.node), BTreeSet::new());
+        let nodes = firsts.flat_map(|first| &first.replicas).map(|at| at.node);
+        let mut seen = BTreeSet::new();
         nodes.filter(|node| seen.insert(*node)).take(REPLICAS_MAX).collect()
     }
 
@@ -74,7 +75,8 @@ impl ClusterState {
     #[must_use]
     pub fn link_nodes(&self, mirror: &Mirror) -> Vec<FarNode> {
         let of = |node| {
-            let (record, key) = (self.nodes.get(&node)?, *self.security.as_ref()?.nodes.get(&node)?);
+            let record = self.nodes.get(&node)?;
+            let key = *self.security.as_ref()?.nodes.get(&node)?;
             Some(FarNode { name: record.name.clone(), key, address: record.addrs.control.clone() })
         };
         self.link_carriers(mirror).into_iter().filter_map(of).collect()
@@ -87,7 +89,8 @@ impl ClusterState {
             let left =
                 |all: Keyed| Vec::from_iter(all.into_iter().filter(|(_, id)| volumes.contains_key(id)));
             if self.level >= Level::MIRROR_CARE && !mirror.owned().all(|id| volumes.contains_key(&id)) {
-                let (kept, next) = (left(mirror.keyed()), left(mirror.carried()));
+                let kept = left(mirror.keyed());
+                let next = left(mirror.carried());
                 mirror.roster.has_lost |= kept.len() < mirror.volumes.len();
                 mirror.take_volumes(kept);
                 mirror.expect(next);
@@ -98,7 +101,8 @@ impl ClusterState {
     }
 
     pub(super) fn check_mirrors(&self) -> Result<(), Refused> {
-        let (mut volumes, mut ids) = (BTreeSet::new(), BTreeSet::new());
+        let mut volumes = BTreeSet::new();
+        let mut ids = BTreeSet::new();
         for mirror in self.mirrors.values() {
             mirror.check()?;
             let is_sound = self.level >= Level::MIRRORS

@@ -17,9 +17,12 @@ impl ClusterState {
     /// This site's volumes and services, as far as they have to do with the mirror.
     #[must_use]
     pub fn outline(&self, mirror: &Mirror) -> Outline {
-        let (roster, keyed, bound) = (&mirror.roster, mirror.all_keyed(), self.services_bound_to(mirror));
+        let roster = &mirror.roster;
+        let keyed = mirror.all_keyed();
+        let bound = self.services_bound_to(mirror);
         let volume = |(key, id)| {
-            let (volume, is_unfinished) = (self.volumes.get(&id)?, roster.unfinished.contains(&id));
+            let volume = self.volumes.get(&id)?;
+            let is_unfinished = roster.unfinished.contains(&id);
             Some(OutlinedVolume {
                 key,
                 name: volume.name.clone(),

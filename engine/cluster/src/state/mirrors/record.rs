@@ -244,7 +244,9 @@ impl Mirror {
     #[must_use]
     pub fn new(id: u128, volumes: Vec<VolumeId>, settings: MirrorSettings, far: FarSite, role: Role) -> Self {
         let (recovery, far_time, common, position, contact, comparison) = Default::default();
-        let (era, session, is_blank) = (0, 0, false);
+        let era = 0;
+        let session = 0;
+        let is_blank = false;
         Self {
             id,
             volumes,
@@ -294,7 +296,8 @@ impl MirrorSettings {
     /// What both sites come to: of each setting, the value with the greater version, or else the greater value.
     #[must_use]
     pub fn merged(self, far: Self) -> Self {
-        let ([a, b, c, d], [e, f, g, h]) = (self.versions, far.versions);
+        let [a, b, c, d] = self.versions;
+        let [e, f, g, h] = far.versions;
         let (a, every_s) = (a, self.every_s).max((e, far.every_s));
         let (b, alert_after_s) = (b, self.alert_after_s).max((f, far.alert_after_s));
         let (c, rate) = (c, self.rate).max((g, far.rate));

@@ -116,7 +116,8 @@ impl Mirror {
                 Level::MIRROR_CARE
             )));
         }
-        let (old, former) = (self.keyed(), &mut self.roster.former);
+        let old = self.keyed();
+        let former = &mut self.roster.former;
         former.extend(Vec::from_iter(old.iter().filter(|one| !former.contains(one))));
         // Ids are random, and the session tells two stays of one volume apart.
         let new_key = |id: VolumeId| id.0 as VolumeKey ^ self.session.wrapping_add(1).rotate_left(32);

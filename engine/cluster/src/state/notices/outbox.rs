@@ -51,7 +51,11 @@ impl Queue {
     pub(crate) fn release(&mut self, result: Result<u64, String>) {
         self.claimed = false;
         match result {
-            Ok(sent) => (self.sent, self.failures, self.failure) = (self.sent.max(sent), 0, None),
+            Ok(sent) => {
+                self.sent = self.sent.max(sent);
+                self.failures = 0;
+                self.failure = None;
+            }
             Err(why) => {
                 self.failures = self.failures.saturating_add(1);
                 self.failure = Some(line(&why, TEXT_BYTES_MAX));

@@ -34,7 +34,9 @@ fn is_file_name(name: &str) -> bool {
 
 /// Splits text at blanks. Single or double quotes keep blanks in a word; nothing is expanded.
 fn words(text: &str) -> Result<Vec<String>, Refused> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     for c in text.chars() {
         match (quote, c) {
             (_, '\0') => {

@@ -262,8 +262,8 @@ impl Run {
     /// Marks the run as ending. Only the first reason is kept, as one short line.
     pub(crate) fn end(&mut self, level: Level, author: Author, reason: &str) {
         if self.ending.is_none() {
-            (self.ending, self.author) =
-                (Some(short_line(reason)), (level >= Level::REASONS).then_some(author));
+            self.ending = Some(short_line(reason));
+            self.author = (level >= Level::REASONS).then_some(author);
         }
     }
 }

@@ -349,7 +349,8 @@ proptest! {
         let since = bitmap.since();
         let pages = disk.bytes.len() / 512;
         for (page, other, kind) in &damage {
-            let (at, from) = (page.index(pages) * 512, other.index(pages) * 512);
+            let at = page.index(pages) * 512;
+            let from = other.index(pages) * 512;
             match kind {
                 0 => disk.bytes[at + from % 511] ^= 0x10,
                 1 => disk.bytes[at..at + 512].fill(0),

@@ -268,7 +268,8 @@ proptest! {
 fn r29_an_image_went_back_if_the_same_metadata_was_written_more_often_before() {
     let geometry = Geometry::new(1 << 20, 4096, 1 << 16).unwrap();
     let mut image = Image::fresh(blank(ReplicaSlot(0), geometry), &[], true);
-    (image.superblock.current.boot, image.superblock.epoch) = (4, Epoch(7));
+    image.superblock.current.boot = 4;
+    image.superblock.epoch = Epoch(7);
     let now = Written { boot: 4, epoch: Epoch(7), writes: image.writes() };
     let later = Written { writes: now.writes + 1, ..now };
     assert!(image.went_back(&later) && !image.went_back(&now));

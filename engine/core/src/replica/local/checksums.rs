@@ -41,10 +41,11 @@ impl Local {
         let is_unwritten = superblock.base == BaseContent::Zero
             && superblock.inconsistent.is_none()
             && self.store.intent().is_empty();
-        let (volume, geometry) = (superblock.volume, superblock.geometry);
+        let volume = superblock.volume;
+        let geometry = superblock.geometry;
         for (part, is_blank) in [(Part::Volume, is_unwritten), (Part::Store, has_new_store)] {
-            let (generation, blocks) =
-                (self.store.superblock().sums.generation(part), part.blocks(&geometry));
+            let generation = self.store.superblock().sums.generation(part);
+            let blocks = part.blocks(&geometry);
             self.sums.follow(part, generation, blocks);
             match wanted {
                 Some((true, epoch))

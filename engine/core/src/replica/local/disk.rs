@@ -245,7 +245,8 @@ impl Local {
             || matches!(op, DiskOp::Extents { .. })
             || purpose.prepares();
         let watch = if purpose.prepares() { None } else { self.sums.watch(&mut op) };
-        let (mut durable, mut is_kept) = (None, false);
+        let mut durable = None;
+        let mut is_kept = false;
         match &op {
             DiskOp::Write { durable: is, .. } | DiskOp::Zero { durable: is, .. } => durable = Some(*is),
             DiskOp::Sums { part, op: SumsOp::Write { durable: is, .. } } => {
@@ -258,7 +259,8 @@ impl Local {
             _ => {}
         }
         let again = is_kept.then(|| Box::new(op.clone()));
-        let (since, is_answered) = (self.now, false);
+        let since = self.now;
+        let is_answered = false;
         self.disk
             .ops
             .insert(id, InFlight { since, purpose, lock, is_long, is_answered, watch, durable, again });

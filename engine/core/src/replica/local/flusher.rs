@@ -75,7 +75,8 @@ mod tests {
             steps in prop::collection::vec(0u8..3, 1..60)
         ) {
             let mut flusher = Flusher::new();
-            let (mut asked, mut over): (Vec<(usize, FlushTicket)>, Vec<usize>) = (Vec::new(), Vec::new());
+            let mut asked: Vec<(usize, FlushTicket)> = Vec::new();
+            let mut over: Vec<usize> = Vec::new();
             let mut in_flight = None;
             for (now, step) in steps.into_iter().enumerate() {
                 match step {

@@ -215,7 +215,8 @@ impl IntentBook {
     /// A new reign restarts the write sequence numbers, so all set regions count as written before the reign's first
     /// write.
     pub(crate) fn enter_reign(&mut self) {
-        (self.recent.last, self.earlier.last) = (None, None);
+        self.recent.last = None;
+        self.earlier.last = None;
         self.clearing = None;
     }
 
@@ -258,7 +259,8 @@ impl IntentBook {
         let young = std::mem::take(&mut self.recent);
         self.earlier.add(young);
         self.young.clear_all();
-        (self.since, self.hand) = (young.begun, 0);
+        self.since = young.begun;
+        self.hand = 0;
         self.clearing = None;
     }
 
@@ -303,10 +305,12 @@ impl IntentBook {
         }
         for regions in &clearing.regions {
             // Skip the regions that were written to while the dirty bitmaps were being saved.
-            let (mut at, end) = (regions.start, regions.start + regions.count);
+            let mut at = regions.start;
+            let end = regions.start + regions.count;
             while let Some(old) = self.next_old(store, at, end, room) {
                 store.clear_intents(old);
-                (at, room) = (old.start + old.count, room - old.count);
+                at = old.start + old.count;
+                room = room - old.count;
             }
         }
         !clearing.regions.is_empty()
@@ -321,14 +325,17 @@ impl IntentBook {
         mut room: u64,
         mut save_bitmaps: impl FnMut(&mut MetaStore, BlockRange) -> Vec<MetaTicket>,
     ) -> Clearing {
-        let (mut regions, mut tickets, mut sums_tickets) = (Vec::new(), Vec::new(), Vec::new());
+        let mut regions = Vec::new();
+        let mut tickets = Vec::new();
+        let mut sums_tickets = Vec::new();
         for from in [self.hand, 0] {
             self.hand = from;
             while let Some(run) = self.next_old(store, self.hand, self.young.end(), room) {
                 let blocks = self.geometry.blocks_of_regions(run.start, run.count);
                 tickets.extend(save_bitmaps(store, blocks));
                 sums_tickets.extend(sums.save_for_clearing(blocks));
-                (room, self.hand) = (room - run.count, run.start + run.count);
+                room = room - run.count;
+                self.hand = run.start + run.count;
                 regions.push(run);
             }
             if !regions.is_empty() {

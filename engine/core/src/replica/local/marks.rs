@@ -66,7 +66,8 @@ impl Local {
 
     /// Registers a client's write in the intent map. Returns true if that sets new bits.
     pub(crate) fn intend_write(&mut self, blocks: BlockRange) -> bool {
-        (self.last_write, self.is_pause_saved) = (Some(self.now), false);
+        self.last_write = Some(self.now);
+        self.is_pause_saved = false;
         let is_new = self.intents.begin(&mut self.store, blocks, self.now);
         if is_new {
             let max = self.settings().intent_regions_max.into();

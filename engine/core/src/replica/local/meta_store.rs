@@ -134,7 +134,8 @@ impl MetaStore {
         let dirty = self.dirty.iter_mut().filter(|(slot, _)| **slot != CHANGE_SLOT);
         let dirty = dirty.map(|(slot, bitmap)| (written.contains(&(*slot, bitmap.volume.since())), bitmap));
         for (is_written, bitmap) in dirty.chain([(true, &mut self.intent)]) {
-            let (area, since) = (bitmap.volume.area(), bitmap.volume.since());
+            let area = bitmap.volume.area();
+            let since = bitmap.volume.since();
             match bitmap.part_mut(Part::Store) {
                 Some(part) => part.grow(&shape.layout, is_written && part.since() == since),
                 None => bitmap.put_store(
@@ -150,7 +151,8 @@ impl MetaStore {
         self.dirty.values_mut().chain([&mut self.intent]).for_each(SplitBitmap::drop_store);
         self.wanted.retain(|key| key.store == 0);
         self.groups.retain(|key, state| key.store == 0 || state.in_flight);
-        (self.shape, self.stores) = (None, self.stores + 1);
+        self.shape = None;
+        self.stores = self.stores + 1;
     }
 
     fn key(&self, bitmap: &PagedBitmap, part: Part, group: u32) -> GroupKey {
@@ -242,7 +244,8 @@ impl MetaStore {
     /// reset, and true is returned [R12].
     pub(crate) fn keep_dirty(&mut self, slot: ReplicaSlot, since: Epoch) -> bool {
         let Superblock { geometry, volume, .. } = self.superblock;
-        let (layout, area) = (self.superblock.layout(), Area::Dirty(slot));
+        let layout = self.superblock.layout();
+        let area = Area::Dirty(slot);
         let bitmap = self.dirty.entry(slot).or_insert_with(|| {
             let mut bitmap =
                 SplitBitmap::new(PagedBitmap::new_full(area, geometry.blocks(), volume, &layout));
@@ -286,7 +289,8 @@ impl MetaStore {
     /// A bitmap of the blocks in the set intent regions. It is never saved.
     pub(super) fn intent_blocks(&self) -> SplitBitmap {
         let Superblock { geometry, volume, .. } = self.superblock;
-        let (layout, area) = (self.superblock.layout(), Area::Dirty(ReplicaSlot(0)));
+        let layout = self.superblock.layout();
+        let area = Area::Dirty(ReplicaSlot(0));
         let mut bitmap = SplitBitmap::new(PagedBitmap::new_clear(area, geometry.blocks(), volume, &layout));
         if let Some(shape) = &self.shape {
             bitmap

@@ -141,7 +141,8 @@ impl Local {
         }
         let sums = boot.image.take_sums(boot.data_replaced);
         let superblock = &boot.image.superblock;
-        let (slot, geometry) = (superblock.slot, superblock.geometry);
+        let slot = superblock.slot;
+        let geometry = superblock.geometry;
         let was_clean =
             superblock.clean.is_some_and(|c| c.epoch == superblock.epoch && superblock.member.is_some());
         let same_os_boot = superblock.os_boot == boot.os_boot;
@@ -353,7 +354,8 @@ impl Local {
         }
         self.event(Event::Failed(reason.text.clone()));
         self.tell_failure(&reason.text);
-        (self.failure, self.ailment) = (Some(reason), None);
+        self.failure = Some(reason);
+        self.ailment = None;
         true
     }
 

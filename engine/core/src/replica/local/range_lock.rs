@@ -59,7 +59,8 @@ pub(crate) struct RangeLocks<O> {
 
 /// The indices into `counts` for the blocks of `range`; `None` if the range is longer than `COUNTED_MAX`.
 fn places(range: &BlockRange) -> Option<impl Iterator<Item = usize> + use<>> {
-    let (start, count) = (range.start.0, range.count);
+    let start = range.start.0;
+    let count = range.count;
     let place = move |n: u64| usize::try_from((start + n) % PLACES as u64).unwrap_or(0);
     (count <= COUNTED_MAX).then(|| (0..count).map(place))
 }

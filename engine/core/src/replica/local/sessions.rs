@@ -81,7 +81,8 @@ impl Local {
         let now = self.now;
         let peer = self.peers.get_mut(&node).expect("only a known replica is asked");
         let session = peer.session.expect("only a connected replica is asked");
-        let (slot, full_size) = (peer.slot, peer.echo.wants_full_size(now));
+        let slot = peer.slot;
+        let full_size = peer.echo.wants_full_size(now);
         peer.last_sent = now;
         peer.echo.sends(now, own_reign.is_some() && full_size);
         if let Some(reign) = own_reign.filter(|_| full_size) {
@@ -151,7 +152,8 @@ impl Local {
         if self.recent_standstill().is_some() {
             return;
         }
-        let (now, first) = (self.now, self.settings().peer_timeout);
+        let now = self.now;
+        let first = self.settings().peer_timeout;
         let Some(peer) = self.peers.get_mut(&member.node) else { return };
         peer.backoff.failed(now, member.incarnation, first);
         let failures = peer.backoff.failures(now);

@@ -58,7 +58,8 @@ impl Local {
         // From now on, an in-sync set that names this incarnation means this copy. A copy that was promoted by force
         // needs the flag too, because the next config may name it together with other members.
         self.belongs = true;
-        let (os_boot, slot) = (self.os_boot, self.slot);
+        let os_boot = self.os_boot;
+        let slot = self.slot;
         let doubtful = self.store.trust != SuperblockTrust::Sound;
         // A config may arrive after a stop has set the clean mark. No data is written any more, so the mark stays.
         let stays_clean =
@@ -94,7 +95,10 @@ impl Local {
             if doubtful {
                 // The doubtful superblock looks sound once it is rewritten. So erase what it records about the content,
                 // because that was never matched against the config [R16].
-                (sb.member, sb.clean, sb.epoch, sb.base) = (None, None, Epoch(0), BaseContent::Unknown);
+                sb.member = None;
+                sb.clean = None;
+                sb.epoch = Epoch(0);
+                sb.base = BaseContent::Unknown;
                 sb.chain.clear();
             }
         });

@@ -151,7 +151,8 @@ impl Bounds {
 /// True if invariant 6 is broken: two replicas differ, and neither an intent bit nor the member's dirty bit records
 /// that.
 fn differ_unknown(s: &State, member: u8, other: u8) -> bool {
-    let (a, b) = (s.node(member), s.node(other));
+    let a = s.node(member);
+    let b = s.node(other);
     a.data != b.data && !a.intent && !b.intent && a.dirty & bit(other) == 0
 }
 

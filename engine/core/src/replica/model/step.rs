@@ -190,7 +190,8 @@ impl Bounds {
         let all = self.all();
         let node = s.node(p);
         ensure(node.primary.phase == Phase::Serving && node.primary.write.id == 0)?;
-        let (acks, missing) = (self.acks(node, p), all & !node.config.members());
+        let acks = self.acks(node, p);
+        let missing = all & !node.config.members();
         let durable = !self.lacks(Without::R14) && may_be_alone(node, p);
         s.world.issued += 1;
         let id = s.world.issued;
@@ -410,7 +411,8 @@ impl Bounds {
         let node = s.node(p);
         let entered = if self.lacks(Without::R4Entering) { Target::Copying } else { Target::Entered };
         ensure(node.primary.targets[usize::from(f)] == entered)?;
-        let (write, lacking) = (node.primary.write, node.dirty & bit(f) != 0);
+        let write = node.primary.write;
+        let lacking = node.dirty & bit(f) != 0;
         // `newer`: the write in flight was sent after the target entered the ack set, and delivers the block.
         let newer = write.id > 0 && write.live & write.waits & bit(f) != 0;
         let owed = node.primary.owed[usize::from(f)] > 0;
@@ -683,7 +685,8 @@ pub(super) fn may_be_alone(node: &Node, p: u8) -> bool {
 
 /// True if `f` accepts `p` as its primary (`messages.rs::obeys`).
 fn obeys(s: &State, p: u8, f: u8) -> bool {
-    let (primary, node) = (s.node(p), s.node(f));
+    let primary = s.node(p);
+    let node = s.node(f);
     node.up
         && node.primary.phase == Phase::Secondary
         && node.config.reign == primary.config.reign

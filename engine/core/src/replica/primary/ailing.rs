@@ -43,7 +43,8 @@ impl Primary {
         local.refusal = Some((kind, local.now));
         self.drop_all_targets(local);
         let part = self.parts.get_mut(&seq).expect("a write in flight exists");
-        (part.local_done, part.is_volatile) = (true, true);
+        part.local_done = true;
+        part.is_volatile = true;
         part.waiting.clear();
         let blocks = part.blocks;
         let error = match kind {
@@ -76,7 +77,8 @@ impl Primary {
         let Some(successor) = successor else { return false };
         let reason = format!("it hands the role to {}, because {}", successor.node, ailment.reason.text);
         local.event(Event::StoppedServing(reason));
-        (self.removal, self.handover) = (None, Handover::Proposed);
+        self.removal = None;
+        self.handover = Handover::Proposed;
         self.propose(local, ProposalKind::HandOver(successor));
         true
     }

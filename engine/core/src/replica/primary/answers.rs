@@ -83,7 +83,8 @@ impl Primary {
         if self.reign != reign {
             return local.release_msg(msg);
         }
-        let (now, peer_timeout) = (local.now, local.settings().peer_timeout);
+        let now = local.now;
+        let peer_timeout = local.settings().peer_timeout;
         if let Some(peer) = local.peers.get_mut(&node) {
             peer.note_late_answer(now, &msg, peer_timeout);
         }

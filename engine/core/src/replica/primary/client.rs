@@ -54,14 +54,15 @@ impl Primary {
             local.geometry.blocks_of(bytes)
         } else {
             local.release_request(&request);
-            let (conn, cookie) = (request.conn, request.cookie);
+            let conn = request.conn;
+            let cookie = request.cookie;
             local.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::Invalid) });
             return None;
         };
         self.budget.asked(local.now);
         let ClientRequest { conn, cookie, op, offset, len, fua } = request;
-        let (request, terms) =
-            (Request { op, offset, len }, Terms { reach: Reach::Everywhere, durable: fua });
+        let request = Request { op, offset, len };
+        let terms = Terms { reach: Reach::Everywhere, durable: fua };
         self.ops.insert(id, Op::new(Asker::Client(conn, cookie), request, terms, blocks, local.now));
         self.queue.push_back(id);
         Some(id)
@@ -192,7 +193,8 @@ impl Primary {
         let op = &self.ops[&id];
         debug_assert!(op.lock.is_none(), "a request takes a second range lock");
         debug_assert!(op.blocks.count > 0, "an empty range lock would exclude nothing");
-        let (read, blocks) = (matches!(op.request.op, ClientOp::Read), op.blocks);
+        let read = matches!(op.request.op, ClientOp::Read);
+        let blocks = op.blocks;
         if read && self.may_differ(local, blocks) && !self.inspections.has(id) {
             return self.unequal_reads.push(id);
         }

@@ -53,7 +53,8 @@ impl Primary {
             .filter_map(|slot| local.store.dirty(slot).map(|bitmap| &bitmap.volume))
             .collect();
         let states = States { blocks, found: &found, busy: &busy(self, blocks), lacking: &lacking, max };
-        let (offset, len) = (op.request.offset, op.request.len);
+        let offset = op.request.offset;
+        let len = op.request.len;
         let extents = cut(states.extents(), u64::from(local.geometry.block_size()), offset, len);
         self.finish(local, id, Ok(ReplyData::Extents(extents)));
     }
@@ -98,7 +99,8 @@ impl States<'_> {
     /// Splits the range into maximal pieces of one state each. Stops early at `max` pieces or `STEPS_MAX` steps.
     fn extents(&self) -> Vec<BlockExtent> {
         let mut out: Vec<BlockExtent> = Vec::new();
-        let (mut at, mut found) = (self.blocks.start.0, self.found.iter());
+        let mut at = self.blocks.start.0;
+        let mut found = self.found.iter();
         let mut stretch_end = at;
         let mut hole = false;
         let mut busy = 0;
@@ -164,7 +166,8 @@ struct Until {
 
 /// Converts pieces, which begin at the block that holds byte `offset`, into extents of the `len` bytes from `offset`.
 fn cut(pieces: Vec<BlockExtent>, block_size: u64, offset: u64, len: u64) -> Vec<Extent> {
-    let (mut skip, mut left) = (offset % block_size, len);
+    let mut skip = offset % block_size;
+    let mut left = len;
     let mut out = Vec::with_capacity(pieces.len());
     for BlockExtent { count, hole, dirty } in pieces {
         let len = (count * block_size - skip).min(left);

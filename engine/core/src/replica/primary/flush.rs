@@ -43,7 +43,8 @@ impl Primary {
         if self.solo_queue.is_empty() {
             return;
         }
-        let (flusher, ops) = (&local.flusher, &self.ops);
+        let flusher = &local.flusher;
+        let ops = &self.ops;
         let stable = |id: &OpId| match ops.get(id).map(|op| op.stage) {
             Some(Stage::Solo(ticket)) => flusher.redeemed(ticket),
             _ => false,
@@ -134,7 +135,8 @@ impl Primary {
         let waiting = self.acks.keys().copied().filter(|_| !locally).collect();
         let reign = self.reign;
         let id = local.request_id();
-        let (ticket, now) = (local.flusher.request(), local.now);
+        let ticket = local.flusher.request();
+        let now = local.now;
         let volatile = self.volatile;
         self.round =
             Some(FlushRound { id, through, volatile, local: ticket, started: now, waiting, ops, equal });

@@ -36,7 +36,8 @@ fn prompt(local: &Local) -> Duration {
 impl Primary {
     /// Counts the stalls of the members' disks, and sends a probe if the local disk hangs.
     pub(crate) fn tick_hangs(&mut self, local: &mut Local) {
-        let (now, peer_timeout) = (local.now, local.settings().peer_timeout);
+        let now = local.now;
+        let peer_timeout = local.settings().peer_timeout;
         for node in local.peers.keys().copied().collect::<Vec<NodeId>>() {
             let owes = self.owes(local, node);
             local.peers.get_mut(&node).into_iter().for_each(|peer| peer.stall.tick(now, owes, peer_timeout));
@@ -44,7 +45,8 @@ impl Primary {
         if !self.wants_successor(local) {
             self.probe = None;
         } else if self.probe.is_none_or(|probe| now.since(probe.sent) >= peer_timeout * CEILING_FACTOR) {
-            let (reign, id) = (self.reign, local.request_id());
+            let reign = self.reign;
+            let id = local.request_id();
             self.probe = Some(Probe { id, sent: now, writes_acked: local.writes_acked });
             for member in local.other_members() {
                 let session = self.reported_session(local, member.node).filter(|_| local.stays(member));
@@ -88,7 +90,8 @@ impl Primary {
     /// more time from then on.
     pub(super) fn expect_late_answer(&self, local: &mut Local, node: NodeId) {
         let is_flush = self.round.as_ref().is_some_and(|round| round.waiting.contains(node));
-        let (now, hangs) = (local.now, self.hangs(local, node).is_some());
+        let now = local.now;
+        let hangs = self.hangs(local, node).is_some();
         if let Some(peer) = local.peers.get_mut(&node).filter(|_| hangs) {
             peer.late = Some(LateAnswer { since: now.before(peer.stall.present()), is_flush });
         }

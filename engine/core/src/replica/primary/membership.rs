@@ -146,7 +146,8 @@ impl Primary {
         }
         self.removal.take_if(|removal| local.counts_on(removal.member));
         if let Some(removal) = &self.removal {
-            let (member, replica) = (removal.member, removal.replica);
+            let member = removal.member;
+            let replica = removal.replica;
             // Do not drop a replica from the volume while a read repair waits for its answer: that replica may hold the
             // only good copy of the block.
             let mends = replica && self.repairs.asked(member.node).is_some();
@@ -293,7 +294,8 @@ impl Primary {
     }
 
     fn repeat_pending(&mut self, local: &mut Local) {
-        let (now, failed) = (local.now, local.failure.is_some() || local.ailment.is_some());
+        let now = local.now;
+        let failed = local.failure.is_some() || local.ailment.is_some();
         let Some(pending) = self.pending.as_mut().filter(|p| p.again.is_some_and(|at| at <= now)) else {
             return;
         };

@@ -85,7 +85,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_does_what_an_ordered_set_does(steps in prop::collection::vec((1u64..8, 0u8..4), 1..60)) {
-            let (mut set, mut model) = (NodeSet::default(), BTreeSet::new());
+            let mut set = NodeSet::default();
+            let mut model = BTreeSet::new();
             for (node, step) in steps {
                 let node = NodeId(node);
                 match step {

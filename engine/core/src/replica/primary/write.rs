@@ -29,7 +29,8 @@ impl Primary {
             (op.lock.is_some() || !op.changes_content()) && op.plan.is_empty(),
             "a write is planned once, under its range lock"
         );
-        let (start, end) = (op.request.offset, op.request.offset + op.request.len);
+        let start = op.request.offset;
+        let end = op.request.offset + op.request.len;
         if let ClientOp::Write(payload) = op.request.op {
             let head = offset_in_block(start, block_size);
             let tail = offset_in_block(op.blocks.end() * block_size - end, block_size);
@@ -49,7 +50,8 @@ impl Primary {
         content: Payload,
         reach: Reach,
     ) {
-        let (id, ByteRange { offset, len }) = (OpId(local.request_id()), local.geometry.bytes_of(blocks));
+        let id = OpId(local.request_id());
+        let ByteRange { offset, len } = local.geometry.bytes_of(blocks);
         let request = Request { op: ClientOp::Write(content), offset, len };
         self.ops
             .insert(id, Op::new(Asker::Job(job), request, Terms { reach, durable: true }, blocks, local.now));
@@ -255,11 +257,13 @@ impl Primary {
         op.left = op.plan.len();
         let awaits_flush = !op.terms.durable && self.habit.write_starts() && is_lone;
         op.terms.durable |= always || alone || awaits_flush;
-        let (durable, is_local) = (op.terms.durable, op.terms.reach != Reach::Everywhere);
+        let durable = op.terms.durable;
+        let is_local = op.terms.reach != Reach::Everywhere;
         let first = self.next_seq.0;
         for &Planned { blocks, payload, .. } in &op.plan {
             let seq = self.next_seq;
-            (self.next_seq, op.last_seq) = (WriteSeq(seq.0 + 1), Some(seq));
+            self.next_seq = WriteSeq(seq.0 + 1);
+            op.last_seq = Some(seq);
             let (local_lock, is_granted) = local.disk.lock(blocks, true, DiskLockOwner::Local(seq));
             let part = WritePart {
                 op: id,
@@ -325,7 +329,8 @@ impl Primary {
         let part = &self.parts[&seq];
         // A replica outside the ack set acknowledges only for the resync, so its write need not be stable.
         let durable = part.durable && self.acks.contains_key(&node);
-        let (reign, blocks) = (self.reign, part.blocks);
+        let reign = self.reign;
+        let blocks = part.blocks;
         let msg = match part.payload {
             Some(payload) => PeerMsg::Write { reign, seq, blocks, durable, missing, config, payload },
             None => PeerMsg::Zero { reign, seq, blocks, durable, missing, config },
@@ -392,7 +397,10 @@ impl Primary {
         let alone = self.may_be_alone(local);
         let op = self.ops.get_mut(&id).expect("a committed request exists");
         let intended = std::mem::take(&mut op.intent);
-        let (blocks, last, error, durable) = (op.blocks, op.last_seq, op.error, op.terms.durable);
+        let blocks = op.blocks;
+        let last = op.last_seq;
+        let error = op.error;
+        let durable = op.terms.durable;
         if intended {
             local.intents.end(&local.store, blocks, last, false);
         }
@@ -438,7 +446,8 @@ impl Primary {
             self.send_part(local, seq, node);
         }
         if let Some(round) = self.round.as_ref().filter(|r| r.waiting.contains(node)) {
-            let (reign, id) = (self.reign, round.id);
+            let reign = self.reign;
+            let id = round.id;
             if let Some(session) = self.reported_session(local, node) {
                 local.send(session, PeerMsg::Flush { reign, id });
             }
@@ -449,7 +458,8 @@ impl Primary {
 impl WritePart {
     /// Submits the write to the local disk.
     fn issue(&self, local: &mut Local, seq: WriteSeq) {
-        let (blocks, lock) = (self.blocks, self.local_lock);
+        let blocks = self.blocks;
+        let lock = self.local_lock;
         let durable = self.durable || local.writes_through(blocks);
         let op = match self.payload {
             Some(payload) => DiskOp::Write { blocks, buf: payload.buf, durable },
@@ -466,7 +476,8 @@ fn offset_in_block(bytes: u64, block_size: u64) -> u32 {
 /// Splits a zero request into parts: whole blocks are zeroed directly, and partial blocks by read-modify-write.
 fn plan_zeroes(start: u64, end: u64, block_size: u64) -> WritePlan {
     debug_assert!(start < end, "an empty request is answered before it is planned");
-    let (first, last) = (start / block_size, (end - 1) / block_size);
+    let first = start / block_size;
+    let last = (end - 1) / block_size;
     let whole_start = start.div_ceil(block_size);
     let whole_end = end / block_size;
     let block = |index| BlockRange::between(index, index + 1);
@@ -505,7 +516,8 @@ mod tests {
             let mut zeroed = [0u8; 128];
             let mut touched = [0u8; 16];
             for part in plan_zeroes(start, end, BLOCK) {
-                let (head, tail) = (u64::from(part.head), u64::from(part.tail));
+                let head = u64::from(part.head);
+                let tail = u64::from(part.tail);
                 prop_assert!(part.blocks.count == 1 || head == 0 && tail == 0, "{:?}", part);
                 prop_assert!(head + tail < BLOCK);
                 for byte in part.blocks.start.0 * BLOCK + head..part.blocks.end() * BLOCK - tail {

@@ -86,7 +86,9 @@ impl Secondary {
         let ready =
             local.flusher.redeemed(flush.data) && flush.bitmaps.iter().all(|t| local.store.redeemed(*t));
         if ready {
-            let (session, reign, id) = (flush.session, flush.reign, flush.id);
+            let session = flush.session;
+            let reign = flush.reign;
+            let id = flush.id;
             self.joining.flush = None;
             local.belongs = true;
             local.send(session, PeerMsg::JoinFlushAck { reign, id });

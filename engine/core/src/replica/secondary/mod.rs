@@ -259,7 +259,8 @@ impl Secondary {
             return;
         }
         incoming.started = true;
-        let (blocks, lock) = (incoming.blocks, incoming.lock);
+        let blocks = incoming.blocks;
+        let lock = incoming.lock;
         if matches!(incoming.work, IncomingWork::Copy { .. }) {
             incoming.healed = local.sums.bad_within(blocks);
         }

@@ -83,7 +83,8 @@ impl File {
             let is_due = self.exists && may_resize && self.in_flight == 0;
             return is_due.then_some((0, Work::Resize(0), SumsOp::Remove));
         };
-        let (generation, len) = (table.id.generation, sums_file_len(table.blocks));
+        let generation = table.id.generation;
+        let len = sums_file_len(table.blocks);
         if table.record.file_len == 0 && may_resize && self.in_flight == 0 {
             let new = SumsRecord::of_new_file(table.record.blank_from, len);
             let copy = SumsRecord { unconverted: table.record.unconverted.clone(), ..new }.encode(table.id);
@@ -154,7 +155,8 @@ impl Sums {
         }
         Part::ALL.into_iter().zip(&mut self.files).find_map(|(part, file)| {
             let rounds = |file: &File| file.table.as_ref().map(|table| table.saving.rounds_done());
-            let (before, polled) = (rounds(file), file.poll(may_write));
+            let before = rounds(file);
+            let polled = file.poll(may_write);
             self.has_news |= rounds(file) != before;
             let (generation, work, op) = polled?;
             file.in_flight += 1;
@@ -181,7 +183,8 @@ impl Sums {
         let file = &mut self.files[part as usize];
         file.in_flight -= 1;
         if let Work::Resize(len) = work {
-            (file.is_resizing, file.exists) = (false, len > 0);
+            file.is_resizing = false;
+            file.exists = len > 0;
         }
         let Some(table) = file.table.as_mut().filter(|table| table.id.generation == generation) else {
             return FileNews::Nothing;

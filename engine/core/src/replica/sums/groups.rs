@@ -124,8 +124,10 @@ impl Groups {
 
     /// Changes those of `blocks` that lie in the group `number`. Returns how many changes wait for that group.
     pub(super) fn set(&mut self, number: u64, blocks: BlockRange, new: NewSums<'_>) -> usize {
-        let (group, places) = (self.all.entry(number).or_default(), places_in(number, blocks));
-        let (mut has_changed, waiting) = (false, group.changes.len());
+        let group = self.all.entry(number).or_default();
+        let places = places_in(number, blocks);
+        let mut has_changed = false;
+        let waiting = group.changes.len();
         let mut change = |change: Change| match &mut group.sums {
             Some(sums) => has_changed |= change.apply(sums),
             None => group.changes.push(change),

@@ -128,7 +128,8 @@ impl Sums {
 
     /// The runs of `blocks` that are listed as bad.
     pub(crate) fn bad_within(&self, blocks: BlockRange) -> Vec<BlockRange> {
-        let (part, table) = (Part::of(blocks).0, self.table(blocks));
+        let part = Part::of(blocks).0;
+        let table = self.table(blocks);
         let runs = table.into_iter().flat_map(|(table, blocks)| table.record.bad.within(blocks));
         runs.map(|run| part.absolute(run)).collect()
     }
@@ -189,7 +190,8 @@ impl Sums {
         let damaged_at = self.context.unix_time.saturating_add(now.since(self.started).as_secs());
         if !self.is_in_doubt(block.start.0) && !self.is_given_up(block) {
             self.count(block, |counts| {
-                (counts.damaged, counts.damaged_at) = (counts.damaged.saturating_add(1), damaged_at)
+                counts.damaged = counts.damaged.saturating_add(1);
+                counts.damaged_at = damaged_at;
             });
         }
     }
@@ -204,7 +206,8 @@ impl Sums {
     /// Has the sums of `blocks` and the list of bad blocks made stable. `None` if they are stable already.
     pub(crate) fn save(&mut self, blocks: BlockRange) -> Option<SumsTicket> {
         let (table, within) = self.table_mut(blocks)?;
-        let (generation, round) = (table.id.generation, table.save(within));
+        let generation = table.id.generation;
+        let round = table.save(within);
         Some(SumsTicket { part: Part::of(blocks).0, generation, round })
             .filter(|ticket| !self.redeemed(*ticket))
     }

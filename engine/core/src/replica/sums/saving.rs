@@ -257,7 +257,8 @@ impl Table {
                 self.saving.waiting.extend(groups.clone());
                 return Some(read(groups, true));
             }
-            let (count, mut bytes) = (groups.end - first, Vec::new());
+            let count = groups.end - first;
+            let mut bytes = Vec::new();
             groups.for_each(|group| self.id.encode_group(group, self.groups.begin_write(group), &mut bytes));
             self.saving.is_unflushed = true;
             let write = SumsOp::Write { offset: group_offset(first), bytes, durable: false };
@@ -295,7 +296,8 @@ impl Table {
                 return Some((SumsIo::Record, write));
             }
             RoundStep::Record { bytes, copy: copy @ 0, is_written: is_written @ true, .. } => {
-                (*copy, *is_written) = (1, false);
+                *copy = 1;
+                *is_written = false;
                 let write =
                     SumsOp::Write { offset: RECORD_ROOM, bytes: std::mem::take(bytes), durable: true };
                 return Some((SumsIo::Record, write));
@@ -306,7 +308,8 @@ impl Table {
             RoundStep::Flushed => {}
             RoundStep::Groups | RoundStep::Flush | RoundStep::Record { .. } => return None,
         }
-        (saving.round, saving.rounds_done) = (None, saving.rounds_done + 1);
+        saving.round = None;
+        saving.rounds_done = saving.rounds_done + 1;
         None
     }
 
@@ -360,7 +363,8 @@ impl Table {
 }
 
 fn read(groups: Range<u64>, is_for_saving: bool) -> (SumsIo, SumsOp) {
-    let (first, count) = (groups.start, groups.end - groups.start);
+    let first = groups.start;
+    let count = groups.end - groups.start;
     let len = usize::try_from(count).expect("a run is short") * META_GROUP_LEN;
     (SumsIo::Read { first, count, is_for_saving }, SumsOp::Read { offset: group_offset(first), len })
 }

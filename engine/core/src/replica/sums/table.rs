@@ -148,7 +148,8 @@ impl Table {
 
     /// Takes the bytes of a group; `None` if they cannot be read. A damaged page has no sums.
     pub(super) fn load(&mut self, group: u64, bytes: Option<&[u8]>) {
-        let (mut sums, mut damaged) = (Box::new([Sum::UNKNOWN; GROUP_SUMS]), 0);
+        let mut sums = Box::new([Sum::UNKNOWN; GROUP_SUMS]);
+        let mut damaged = 0;
         let firsts = (blocks_of(group).start.0..).step_by(PAGE_SUMS);
         for ((n, sums), first) in sums.chunks_mut(PAGE_SUMS).enumerate().zip(firsts) {
             let at = n * META_PAGE_LEN;
@@ -175,7 +176,8 @@ impl Table {
     }
 
     fn note_coverage(&mut self, group: u64, is_covered: bool) {
-        let (all, inside) = (blocks_of(group), self.clipped(blocks_of(group)));
+        let all = blocks_of(group);
+        let inside = self.clipped(blocks_of(group));
         let uncovered = &mut self.record.uncovered;
         if is_covered && uncovered.remove(all) > 0 {
             self.filled.insert(group);

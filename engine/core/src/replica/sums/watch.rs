@@ -147,7 +147,8 @@ impl Sums {
         }
         let mut held = std::mem::take(&mut self.held);
         let ready = held.iter().position(|one| self.is_ready(one, has_failed)).map(|at| held.remove(at));
-        (self.held, self.has_news) = (held, ready.is_some());
+        self.held = held;
+        self.has_news = ready.is_some();
         ready.map(|one| self.judge(one))
     }
 

@@ -41,7 +41,8 @@ impl World {
         if self.nodes[&id].replica.is_some() {
             self.crash(id);
         }
-        let (nodes, rng) = (&mut self.nodes, &mut self.rng);
+        let nodes = &mut self.nodes;
+        let rng = &mut self.rng;
         let n = nodes.get_mut(&id).unwrap();
         n.disk.lose_power(rng);
         n.os_boot += 1;

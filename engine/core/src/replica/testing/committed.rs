@@ -61,7 +61,8 @@ impl World {
 
     /// Design invariant 6 at a join: the joiner differs only where writes are under way.
     fn assert_holds_everything(&self, joiner: NodeId, primary: NodeId) {
-        let (a, b) = (&self.nodes[&joiner].disk, &self.nodes[&primary].disk);
+        let a = &self.nodes[&joiner].disk;
+        let b = &self.nodes[&primary].disk;
         for block in 0..self.blocks() {
             if !self.history.busy(block as u64) && self.nodes[&primary].replica.is_some() {
                 let under_way = self.nodes[&primary].asked.len() + self.nodes[&joiner].pending.len() > 0;

@@ -55,7 +55,8 @@ impl TestDisk {
 
     /// Extends the data object from `from` to `to` blocks.
     pub(super) fn extend(&mut self, from: u64, to: u64) -> Result<DiskResult, DiskErrorKind> {
-        let (from, to) = (usize::try_from(from).unwrap(), usize::try_from(to).unwrap());
+        let from = usize::try_from(from).unwrap();
+        let to = usize::try_from(to).unwrap();
         if self.is_full {
             return Err(DiskErrorKind::NoSpace);
         }

@@ -48,7 +48,8 @@ fn one_run(seed: u64, replicas: u64) -> u64 {
 
 #[test]
 fn flushed_writes_survive_power_loss_of_all_nodes_at_any_moment() {
-    let (seeds, mut acked) = (range(0, 8), 0);
+    let seeds = range(0, 8);
+    let mut acked = 0;
     for seed in seeds.clone() {
         eprintln!("BLKREPL_SEED={seed}");
         acked += one_run(20_000 + seed, 2) + one_run(30_000 + seed, 3);

@@ -143,7 +143,8 @@ fn one_run(seed: u64, replicas: u64, steps: u32) -> u64 {
 fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut World)) -> u64 {
     let mut options = Options { replicas, seed, ..Options::default() };
     options.blocks = 48;
-    (options.settings.checksums, options.sums_cache) = (seed >= SUMMED_FROM, seed % 3 * 4096);
+    options.settings.checksums = seed >= SUMMED_FROM;
+    options.sums_cache = seed % 3 * 4096;
     let mut world = World::new(&options);
     let disk_errors = world.rng.chance(40);
     for id in 1..=replicas {
@@ -191,7 +192,8 @@ pub(super) fn range(first: u64, count: u64) -> std::ops::Range<u64> {
 }
 
 fn seeds(first: u64, count: u64, replicas: u64, steps: u32) {
-    let (seeds, mut acked) = (range(first, count), 0);
+    let seeds = range(first, count);
+    let mut acked = 0;
     for seed in seeds.clone() {
         let run = std::panic::catch_unwind(|| one_run(seed, replicas, steps));
         match run {
@@ -217,7 +219,8 @@ fn three_replicas_under_random_faults_lose_nothing() {
 
 #[test]
 fn verify_under_random_faults_finds_no_difference_and_loses_nothing() {
-    let (seeds, mut passes) = (range(20_001, 40), 0);
+    let seeds = range(20_001, 40);
+    let mut passes = 0;
     for seed in seeds.clone() {
         eprintln!("seed {seed}");
         run_with(seed, 2 + seed % 2, 200, |world| passes += verify(world));

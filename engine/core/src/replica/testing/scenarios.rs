@@ -181,7 +181,8 @@ fn r11_members_are_made_equal_where_an_unacknowledged_write_reached_only_one() {
     world.crash(node(1));
     world.restore_wires();
     fail_over(&mut world);
-    let (a, b) = (world.nodes[&node(2)].disk.data[30], world.nodes[&node(3)].disk.data[30]);
+    let a = world.nodes[&node(2)].disk.data[30];
+    let b = world.nodes[&node(3)].disk.data[30];
     assert_eq!(a, b, "equal before anything was served");
     world.converge();
 }

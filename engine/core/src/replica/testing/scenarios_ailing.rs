@@ -20,7 +20,8 @@ fn is_healthy(world: &mut World, id: u64) -> bool {
 
 /// Writes a block through the primary, and expects an acknowledgement.
 fn assert_writes(world: &mut World, block: u64) {
-    let (primary, acked) = (world.config.primary.unwrap().node, world.acked_writes);
+    let primary = world.config.primary.unwrap().node;
+    let acked = world.acked_writes;
     world.overwrite(primary, block);
     world.run(2);
     assert_eq!(world.acked_writes, acked + 1, "{:#?}", world.summary());

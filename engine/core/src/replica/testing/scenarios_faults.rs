@@ -274,7 +274,8 @@ fn r20_r26_an_error_is_not_decided_before_it_can_be_told() {
     let tag = world.write(node(1), 10, false);
     world.run(60);
     let disk = &mut world.nodes.get_mut(&node(1)).unwrap().disk;
-    (disk.bad, disk.data[10]) = (vec![10], 0);
+    disk.bad = vec![10];
+    disk.data[10] = 0;
     world.cut(node(1), node(2));
     world.read(node(1), 10);
     world.nodes.get_mut(&node(1)).unwrap().cut_off = true;

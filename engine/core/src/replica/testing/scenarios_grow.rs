@@ -47,7 +47,8 @@ fn r25_a_volume_grows_under_its_clients_and_nothing_is_copied() {
     for is_device in [false, true] {
         let mut world = two();
         world.nodes.values_mut().for_each(|n| n.disk.is_device = is_device);
-        let (before, compared) = (world.config.clone(), world.sent.get("compare").copied());
+        let before = world.config.clone();
+        let compared = world.sent.get("compare").copied();
         world.write(node(1), 63, false);
         grow(&mut world, MORE);
         assert_eq!(sizes(&world), [MORE; 2]);
@@ -184,7 +185,8 @@ fn r12_whoever_is_added_before_a_member_has_grown_lacks_the_new_space_too() {
 fn a_volume_grows_again_and_again_into_many_groups_of_its_bitmaps() {
     let mut world = World::new(&Options { replicas: 3, ..Options::default() });
     world.run(20);
-    let (mut last, mut written) = (64, 0);
+    let mut last = 64;
+    let mut written = 0;
     for blocks in [65, 30_000, 31_000, 61_441, 130_000] {
         if blocks == 31_000 {
             away(&mut world, node(3));

@@ -74,8 +74,11 @@ fn a_message_that_does_not_fit_the_volume_ends_the_session_and_touches_nothing()
     // Make the volume larger than the largest payload, so that a range can fit the volume but not a message.
     let most = u64::from(PAYLOAD_BYTES_MAX) / BLOCK;
     let mut world = world(2, most + 64);
-    let (reign, end) = (world.config.reign, most + 64);
-    let (missing, config, seq) = (SlotSet::default(), LogIndex(0), WriteSeq(u64::MAX));
+    let reign = world.config.reign;
+    let end = most + 64;
+    let missing = SlotSet::default();
+    let config = LogIndex(0);
+    let seq = WriteSeq(u64::MAX);
     let write =
         |blocks, payload| PeerMsg::Write { reign, seq, blocks, durable: false, missing, config, payload };
     let zero = |blocks| PeerMsg::Zero { reign, seq, blocks, durable: false, missing, config };
@@ -114,7 +117,8 @@ fn a_message_that_does_not_fit_the_volume_ends_the_session_and_touches_nothing()
 #[test]
 fn r12_a_bitmap_that_does_not_fit_the_volume_ends_the_session() {
     let mut world = world(3, 64);
-    let (reign, kind) = (world.config.reign, RunsKind::Dirty(ReplicaSlot(2)));
+    let reign = world.config.reign;
+    let kind = RunsKind::Dirty(ReplicaSlot(2));
     let session = world.session(node(2), node(1));
     for run in [Run { start: 63, count: 2 }, Run { start: 64, count: 1 }, Run { start: 1, count: u64::MAX }] {
         let runs = vec![Run { start: 5, count: 1 }, run];
@@ -167,7 +171,8 @@ fn r23_a_primary_that_is_no_replica_any_more_answers_nothing_and_closes_the_conn
     assert!(!said.iter().any(|o| matches!(o, Output::Reply { .. })), "{said:?}");
     assert!(!world.replica(node(1)).serving());
     // Neither a late acknowledgement nor a new request causes a reply.
-    let (session, reign) = (world.session(node(1), node(2)), world.config.reign);
+    let session = world.session(node(1), node(2));
+    let reign = world.config.reign;
     let late = (1..20).map(|seq| PeerMsg::WriteAck { reign, seq: WriteSeq(seq), more: 0, stable: false });
     for msg in late {
         world.replica(node(1)).handle_peer(now, PeerInput::Msg(session, msg));
@@ -274,7 +279,8 @@ fn r20_a_mended_block_of_the_wrong_length_is_not_used_and_another_member_is_aske
     };
     let (Link(_, first), at) = found(&world).expect("a member is asked");
     let request = world.wires.get_mut(&Link(node(1), first)).unwrap().remove(at).unwrap();
-    let (reign, id) = (world.config.reign, asked(&request).unwrap());
+    let reign = world.config.reign;
+    let id = asked(&request).unwrap();
     let answer = PeerMsg::ReadReply { reign, id, payload: Some(stray(2)) };
     world.wires.entry(Link(first, node(1))).or_default().push_front((answer, Some(vec![1, 1])));
     world.settle();

@@ -48,7 +48,9 @@ fn silence(world: &mut World, a: u64, b: u64) {
 fn at_rest_a_pair_sends_one_ping_in_ten_seconds_and_stays_as_it_is() {
     let mut world = rest(two());
     after_a_ping(&mut world);
-    let (before, epoch, session) = (pings(&world), world.config.epoch, world.session(node(1), node(2)));
+    let before = pings(&world);
+    let epoch = world.config.epoch;
+    let session = world.session(node(1), node(2));
     for n in [1, 2] {
         let now = Nanos(world.now);
         assert!(world.replica(node(n)).poll_deadline().unwrap().since(now) >= Duration::from_secs(10));
@@ -65,7 +67,8 @@ fn at_rest_a_pair_sends_one_ping_in_ten_seconds_and_stays_as_it_is() {
 #[test]
 fn at_rest_two_secondaries_keep_their_session() {
     let mut world = rest(three());
-    let (epoch, session) = (world.config.epoch, world.session(node(2), node(3)));
+    let epoch = world.config.epoch;
+    let session = world.session(node(2), node(3));
     world.run(95 * SECOND);
     world.write(node(1), 4, true);
     world.converge();
@@ -117,7 +120,8 @@ fn at_rest_a_move_keeps_the_old_primary_in_sync() {
     let mut world = rest(two());
     after_a_ping(&mut world);
     world.run(8 * SECOND);
-    let (now, epoch) = (Nanos(world.now), world.config.epoch);
+    let now = Nanos(world.now);
+    let epoch = world.config.epoch;
     world.replica(node(1)).begin_move(now, node(2)).unwrap();
     world.collect(node(1));
     world.run(3 * SECOND);
@@ -151,7 +155,8 @@ fn no_rest_begins_while_the_disk_holds_a_request() {
 fn no_write_waits_for_a_member_whose_process_is_known_to_have_ended() {
     for (other_boot, waiting) in [(0, 0), (1, 1)] {
         let mut world = rest(two());
-        let (now, mut ended) = (Nanos(world.now), world.member_now(node(2)));
+        let now = Nanos(world.now);
+        let mut ended = world.member_now(node(2));
         ended.incarnation.boot += other_boot;
         world.crash(node(2));
         world.replica(node(1)).handle_end(now, ended);

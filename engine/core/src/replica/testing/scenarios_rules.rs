@@ -207,7 +207,8 @@ fn r4_a_write_that_brings_what_a_joiner_lacks_has_arrived_before_its_join() {
     let primary = world.replica(node(1)).primary.as_mut().unwrap();
     let target = primary.targets.get_mut(&node(2)).unwrap();
     // Pretend that the target has fallen behind, and pause the copying.
-    (target.rounds, target.paused_until) = (9, Nanos(u64::MAX));
+    target.rounds = 9;
+    target.paused_until = Nanos(u64::MAX);
     world.settle();
     hang(&mut world, 2, Hang::Write(5));
     world.write(node(1), 5, false);
@@ -741,7 +742,8 @@ fn r22_a_set_waits_for_a_write_of_its_own_behind_that_of_the_clear() {
     world.write(node(1), 3, false);
     world.run(1);
     let layout = world.image(node(1)).layout();
-    let (from, to) = (layout.area(Area::Intent).offset(), layout.area(Area::Dirty(ReplicaSlot(0))).offset());
+    let from = layout.area(Area::Intent).offset();
+    let to = layout.area(Area::Dirty(ReplicaSlot(0))).offset();
     hang(&mut world, 1, Hang::Meta(from, to));
     for _ in 0..60 {
         let set = intents(&mut world, 1) > 0;
@@ -763,7 +765,9 @@ fn overlapping_writes_are_carried_out_in_the_same_order_everywhere() {
     world.clogged.insert(node(2));
     world.write(node(1), 5, false);
     // Submit the second write directly, because `History` allows only one write per block at a time.
-    let (conn, cookie, offset) = (ConnId(u64::MAX), Cookie(1), 5 * BLOCK);
+    let conn = ConnId(u64::MAX);
+    let cookie = Cookie(1);
+    let offset = 5 * BLOCK;
     let zero = ClientRequest { conn, cookie, op: ClientOp::Zero, offset, len: BLOCK, fua: false };
     let now = Nanos(world.now);
     world.replica(node(1)).handle_client(now, ClientInput::Request(zero));

@@ -29,7 +29,8 @@ fn filled_with(replicas: u64, checksums: bool, hashes: bool) -> World {
 
 pub(super) fn plant(world: &mut World, on: u64, block: usize, tag: u64) {
     let disk = &mut world.nodes.get_mut(&node(on)).unwrap().disk;
-    (disk.data[block], disk.stable[block]) = (tag, tag);
+    disk.data[block] = tag;
+    disk.stable[block] = tag;
 }
 
 pub(super) fn content(world: &World, on: u64, block: usize) -> u64 {
@@ -48,7 +49,8 @@ pub(super) fn counts(world: &mut World, on: u64) -> [u64; 4] {
 
 /// True if a read of the block succeeds.
 pub(super) fn reads(world: &mut World, block: u64) -> bool {
-    let (primary, errors) = (world.serving().expect("a primary serves"), world.errors);
+    let primary = world.serving().expect("a primary serves");
+    let errors = world.errors;
     world.errors_allowed = true;
     world.read(primary, block);
     world.run(50);
@@ -66,8 +68,11 @@ fn restart_alone(world: &mut World) {
 
 /// Lets node 1, which has started again, serve as the only member.
 pub(super) fn serve_alone(world: &mut World) {
-    let (mut next, me) = (world.config.clone(), world.member_now(node(1)));
-    (next.primary, next.in_sync, next.replicas[0].last_member) = (Some(me), vec![me], Some(me.incarnation));
+    let mut next = world.config.clone();
+    let me = world.member_now(node(1));
+    next.primary = Some(me);
+    next.in_sync = vec![me];
+    next.replicas[0].last_member = Some(me.incarnation);
     world.commit(next);
     world.run(2);
     assert_eq!(world.serving(), Some(node(1)), "{:#?}", world.summary());
@@ -79,7 +84,8 @@ fn verify_ranges(
     ranges: Vec<BlockRange>,
     mode: VerifyMode,
 ) -> Vec<(u64, u64, Flaw, bool)> {
-    let (now, end) = (Nanos(world.now), ranges.last().unwrap().end());
+    let now = Nanos(world.now);
+    let end = ranges.last().unwrap().end();
     world.replica(node(1)).begin_verify(now, ranges, mode).unwrap();
     world.collect(node(1));
     world.run(10);
@@ -399,8 +405,8 @@ fn c15_offered_content_heals_a_bad_block_only_if_it_has_the_recorded_sum() {
         for (block, tag, heals) in
             [(3, right + 1, false), (4, right, false), (BLOCKS, right, false), (3, right, true)]
         {
-            let (now, offered) =
-                (Nanos(world.now), World::new_buf(world.nodes.get_mut(&node(1)).unwrap(), vec![tag]));
+            let now = Nanos(world.now);
+            let offered = World::new_buf(world.nodes.get_mut(&node(1)).unwrap(), vec![tag]);
             world.replica(node(1)).offer(now, BlockIndex(block), offered);
             world.collect(node(1));
             world.run(4);
@@ -460,12 +466,14 @@ fn new_space_is_covered_and_a_clean_stop_leaves_no_doubt() {
 #[test]
 fn a_repair_without_an_intent_bit_has_its_sum_stable_when_it_is_reported() {
     let mut world = filled(2, true);
-    let (sums, old) = (world.nodes[&node(2)].disk.sums.clone(), content(&world, 2, 3));
+    let sums = world.nodes[&node(2)].disk.sums.clone();
+    let old = content(&world, 2, 3);
     world.write(node(1), 3, false);
     world.run(200);
     // Node 2 has lost a write together with its sum, so that both copies pass.
     let disk = &mut world.nodes.get_mut(&node(2)).unwrap().disk;
-    (disk.sums, disk.stable_sums) = (sums.clone(), sums);
+    disk.sums = sums.clone();
+    disk.stable_sums = sums;
     world.crash(node(2));
     world.start(node(2));
     world.run(60);

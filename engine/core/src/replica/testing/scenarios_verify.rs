@@ -29,8 +29,10 @@ fn filled(replicas: u64, seed: u64) -> World {
 }
 
 fn plant(world: &mut World, on: u64, block: u64, tag: u64) {
-    let (disk, at) = (&mut world.nodes.get_mut(&node(on)).unwrap().disk, usize::try_from(block).unwrap());
-    (disk.data[at], disk.stable[at]) = (tag, tag);
+    let disk = &mut world.nodes.get_mut(&node(on)).unwrap().disk;
+    let at = usize::try_from(block).unwrap();
+    disk.data[at] = tag;
+    disk.stable[at] = tag;
 }
 
 fn hang(world: &mut World, on: u64, hangs: &[Hang]) {
@@ -42,7 +44,8 @@ fn begin(world: &mut World, from: u64, repair: bool) -> Result<(), CommandError>
 }
 
 fn begin_in(world: &mut World, from: u64, mode: VerifyMode) -> Result<(), CommandError> {
-    let (now, end) = (Nanos(world.now), world.config.geometry.blocks());
+    let now = Nanos(world.now);
+    let end = world.config.geometry.blocks();
     let begun = world.replica(node(1)).begin_verify(now, vec![BlockRange::between(from, end)], mode);
     world.collect(node(1));
     begun
@@ -199,7 +202,8 @@ fn verify_cut_short_by_the_loss_of_a_secondary_lets_no_resync_spread_what_is_wro
 fn verify_calls_nothing_repaired_that_a_disk_does_not_keep() {
     let mut world = filled(2, 1);
     let disk = &mut world.nodes.get_mut(&node(2)).unwrap().disk;
-    (disk.bad, disk.bad_for_good) = (vec![70], true);
+    disk.bad = vec![70];
+    disk.bad_for_good = true;
     assert_eq!(verify(&mut world, true), found(2, [70], Flaw::Unreadable, false));
 }
 
@@ -247,7 +251,8 @@ fn r21_verify_copies_nothing_over_a_newer_write() {
 #[test]
 fn verify_finds_the_planted_and_no_other_between_writes_and_trims() {
     for seed in 1..=8 {
-        let (mut world, repair) = (filled(2 + seed % 2, seed), seed % 4 < 2);
+        let mut world = filled(2 + seed % 2, seed);
+        let repair = seed % 4 < 2;
         let mut all = Found::new();
         for _ in 0..4 {
             // Clients write all over the volume, except to the two corrupted blocks.
@@ -317,7 +322,8 @@ fn verify_ends_a_pass_with_many_findings_and_goes_on_from_there() {
     let mut world = World::new(&Options { blocks, ..Options::default() });
     world.run(20);
     (0..blocks).step_by(2).for_each(|block| plant(&mut world, 2, block, ROTTEN));
-    let (mut from, mut count) = (0, 0);
+    let mut from = 0;
+    let mut count = 0;
     while from < blocks {
         begin(&mut world, from, false).unwrap();
         world.settle();
@@ -327,7 +333,8 @@ fn verify_ends_a_pass_with_many_findings_and_goes_on_from_there() {
             "{}",
             pass.findings.len()
         );
-        (from, count) = (pass.until, count + pass.findings.len());
+        from = pass.until;
+        count += pass.findings.len();
     }
     assert_eq!(count, 4096);
 }
@@ -349,7 +356,8 @@ fn verify_needs_every_replica_and_says_how_far_it_got() {
     world.run(40);
     assert_eq!(begin(&mut world, 0, false).unwrap_err(), CommandError::ReplicaNotInSync);
     world.converge();
-    let (now, outside) = (Nanos(world.now), vec![BlockRange::between(0, BLOCKS + 1)]);
+    let now = Nanos(world.now);
+    let outside = vec![BlockRange::between(0, BLOCKS + 1)];
     assert!(world.replica(node(1)).begin_verify(now, outside, VerifyMode::Look).is_err());
     assert!(world.replica(node(2)).begin_verify(now, Vec::new(), VerifyMode::Look).is_err());
 }

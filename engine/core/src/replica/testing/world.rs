@@ -620,7 +620,8 @@ impl World {
 
     fn ask(&mut self, id: NodeId, op: ClientOp, (offset, len): (u64, u64), fua: bool, asked: Asked) {
         let n = self.nodes.get_mut(&id).unwrap();
-        let (conn, cookie) = (ConnId(n.conn), Cookie(n.next_cookie));
+        let conn = ConnId(n.conn);
+        let cookie = Cookie(n.next_cookie);
         n.next_cookie += 1;
         n.asked.insert((conn, cookie), asked);
         let request = ClientRequest { conn, cookie, op, offset, len, fua };

@@ -111,7 +111,9 @@ impl Budget {
     }
 
     fn judge_from(&mut self, now: Nanos) {
-        (self.judged, self.answers, self.late) = (now, 0, 0);
+        self.judged = now;
+        self.answers = 0;
+        self.late = 0;
     }
 }
 

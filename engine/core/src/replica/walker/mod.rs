@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn at_the_floor_a_walk_waits_for_its_chunks_and_for_the_next_tick() {
-        let (now, budget) = (Nanos(1), Budget::new(Nanos(0)));
+        let now = Nanos(1);
+        let budget = Budget::new(Nanos(0));
         let mut walker = Walker::new(None);
         let floor = Some(Room { chunks: 1, blocks: CHUNK_BLOCKS });
         assert_eq!(walker.room(now, &budget, 0, 4), floor);

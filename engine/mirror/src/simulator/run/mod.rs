@@ -70,8 +70,9 @@ fn give_up(world: &mut World, site: usize) {
 /// Two sites that have not met yet.
 fn start(seed: u64) -> Run {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let (volumes, failing, damages) =
-        (1 + rng.next_u32() as usize % 2, rng.next_u64() % 6, rng.next_u32() % 2 == 0);
+    let volumes = 1 + rng.next_u32() as usize % 2;
+    let failing = rng.next_u64() % 6;
+    let damages = rng.next_u32() % 2 == 0;
     let invited = Some(Pairing::Invited { hash: hash_of(9), expires: u64::MAX });
     let sites = [
         cluster(volumes, Role::Source, FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: invited }),
@@ -128,8 +129,10 @@ impl Run {
         let dialling = self.below(2);
         self.wire = Rc::default();
         for site in 0..2 {
-            let (node, mut end) = (Node::new(&self.world, site), End { wire: Rc::clone(&self.wire), site });
-            let (key, world) = (nodes_of(1 - site)[0].key, Rc::clone(&self.world));
+            let node = Node::new(&self.world, site);
+            let mut end = End { wire: Rc::clone(&self.wire), site };
+            let key = nodes_of(1 - site)[0].key;
+            let world = Rc::clone(&self.world);
             self.spawn(site, true, async move {
                 let trouble = if site == dialling {
                     dial(&node, &mut end, key, drop).await
@@ -146,7 +149,8 @@ impl Run {
     /// Starts what the nodes would start, and runs one task for one step.
     fn advance(&mut self) {
         self.step += 1;
-        let (step, site) = (self.step, self.below(2));
+        let step = self.step;
+        let site = self.below(2);
         let runs = |tasks: &[Task], is_session, site| {
             tasks
                 .iter()
@@ -172,7 +176,8 @@ impl Run {
     }
 
     fn disturb(&mut self) {
-        let (site, task) = (self.below(2), self.below(self.tasks.len().max(1)));
+        let site = self.below(2);
+        let task = self.below(self.tasks.len().max(1));
         match self.below(6000) {
             0..500 => self.use_volumes(site),
             500..560 => self.operate(site),
@@ -196,8 +201,10 @@ impl Run {
     /// A client comes, writes, or leaves.
     fn use_volumes(&self, site: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (choice, volume, block, value) =
-            (world.below(20), index_of(world.any_volume(site)), world.below(100), world.below(1000));
+        let choice = world.below(20);
+        let volume = index_of(world.any_volume(site));
+        let block = world.below(100);
+        let value = world.below(1000);
         let cluster = &mut world.sites[site];
         match choice {
             _ if !cluster.is_used => cluster.is_used = cluster.role() == Some(Role::Source),
@@ -243,7 +250,8 @@ impl Run {
         let world = &mut *self.world.borrow_mut();
         let is_free = |record: &&Mirror| record.role == Role::Source && record.roster.unfinished.is_empty();
         let Some(record) = world.sites[site].record().filter(is_free).cloned() else { return };
-        let (at, mut volumes) = (world.below(record.volumes.len()), record.volumes);
+        let at = world.below(record.volumes.len());
+        let mut volumes = record.volumes;
         match world.below(8) {
             0..2 if volumes.len() < VOLUMES_MAX => volumes.insert(at, world.new_volume(site)),
             0..4 if volumes.len() > 1 => _ = volumes.remove(at),
@@ -259,7 +267,8 @@ impl Run {
     /// A command begins to overwrite a volume of the source.
     fn restore(&self, site: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (id, value) = (world.any_volume(site), world.below(1000));
+        let id = world.any_volume(site);
+        let value = world.below(1000);
         let cluster = &mut world.sites[site];
         if cluster.role() == Some(Role::Source) {
             cluster.set_unfinished(vec![id]);
@@ -283,9 +292,11 @@ impl Run {
     fn strike(&mut self, site: usize, kind: usize) {
         let world = &mut *self.world.borrow_mut();
         let at = index_of(world.any_volume(site));
-        let (lineage, mut keeps) = (world.rng.next_u32().into(), world.rng.next_u64());
+        let lineage = world.rng.next_u32().into();
+        let mut keeps = world.rng.next_u64();
         let cluster = &mut world.sites[site];
-        let (applied, volume) = (cluster.log.len(), &mut cluster.volumes[at]);
+        let applied = cluster.log.len();
+        let volume = &mut cluster.volumes[at];
         let (what, damages) = match kind {
             0..3 => ("a failover", {
                 volume.fail_over(applied);
@@ -317,7 +328,8 @@ impl Run {
                     false
                 }),
                 Some(mut stale) => {
-                    (stale.lineage, stale.reign) = (lineage, volume.reign);
+                    stale.lineage = lineage;
+                    stale.reign = volume.reign;
                     stale.grow(volume.live.len());
                     stale.fail_over(applied);
                     *volume = stale;
@@ -333,7 +345,8 @@ impl Run {
     /// A standby finds that it has no good copy of a block.
     fn rot(&self, site: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (volume, block) = (index_of(world.any_volume(site)), world.below(FIRST_BLOCKS));
+        let volume = index_of(world.any_volume(site));
+        let block = world.below(FIRST_BLOCKS);
         if world.sites[site].role() == Some(STANDBY) {
             world.sites[site].volumes[volume].bad.insert(block);
             world.note(site, format_args!("volume {volume}: block {block} rots"));
@@ -400,7 +413,8 @@ impl Run {
     fn caught_up(&self) -> Option<usize> {
         let sites = &self.world.borrow().sites;
         (0..2).find(|site| {
-            let (standby, source) = (&sites[*site], &sites[1 - site]);
+            let standby = &sites[*site];
+            let source = &sites[1 - site];
             (standby.role(), source.role()) == (Some(STANDBY), Some(Role::Source))
                 && standby.recovery() == Some(source.content())
                 && standby.mirrored().all(|volume| volume.bad.is_empty())
@@ -466,7 +480,8 @@ impl Run {
             return;
         }
         let ids = world.borrow().sites.each_ref().map(|site| site.record().unwrap().volumes.clone());
-        let (place, first) = (self.below(ids[0].len()), self.below(FIRST_BLOCKS));
+        let place = self.below(ids[0].len());
+        let first = self.below(FIRST_BLOCKS);
         let at = ids.map(|ids| index_of(ids[place]));
         let volume = at[1 - standby];
         let is_gone = |run: &Self, site: usize| {
@@ -478,7 +493,8 @@ impl Run {
         let is_healed = is_gone(self, 1 - standby);
         world.borrow_mut().require(is_healed, "the source is not healed");
 
-        let (site, asked) = (self.below(2), Change::Compare { repairs: true, time: 0 });
+        let site = self.below(2);
+        let asked = Change::Compare { repairs: true, time: 0 };
         let runs = |run: &Self| {
             let sites = &run.world.borrow().sites;
             let [own, far] =

@@ -8,12 +8,14 @@ async fn r30_a_copy_of_a_running_leader_is_refused_and_the_leader_stays() {
     let id = g.leader();
     let mut options = g.options(id);
     for file in ["control.redb", "boot"] {
-        let (store, path) = (g.node(id).inner().store().unwrap(), options.dir.join(file));
+        let store = g.node(id).inner().store().unwrap();
+        let path = options.dir.join(file);
         // Read the file on the store's thread, so that no write is half done.
         let bytes = store.run(move |_| Ok(std::fs::read(path).unwrap())).await.unwrap();
         std::fs::write(g.dirs[3].path().join(file), bytes).unwrap();
     }
-    (options.dir, options.listen) = (g.dirs[3].path().into(), g.addrs[3]);
+    options.dir = g.dirs[3].path().into();
+    options.listen = g.addrs[3];
     options.founders[id as usize - 1].addrs.control = g.addrs[3].to_string();
     let copy = start(options, boot_time).await.unwrap();
     let mut failed = copy.failed();

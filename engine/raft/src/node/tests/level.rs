@@ -10,7 +10,8 @@ use crate::rpc::{RpcReply, RpcRequest, Sender, read_frame, write_frame};
 
 /// Registers a new incarnation of node 2 as the first release would, without a greeting. Returns the leader's reply.
 async fn register_as_first_release(g: &Group, state: &ClusterState) -> ReplyBody {
-    let (me, run) = (&state.nodes[&NodeId(2)], g.node(2).incarnation());
+    let me = &state.nodes[&NodeId(2)];
+    let run = g.node(2).incarnation();
     let incarnation = Incarnation { boot: run.boot + 1, ..run };
     let from = Sender { cluster: state.cluster, node: me.id, store: me.store, incarnation };
     let request = RequestId { node: me.id, incarnation, volume: None, number: 1 };

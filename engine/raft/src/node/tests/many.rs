@@ -16,9 +16,11 @@ async fn for_all<F: Future<Output = ()> + Send + 'static>(task: impl Fn(VolumeId
 
 /// Has `node`, the primary, make a proposal for each volume. Like a replica, it retries while the outcome is unknown.
 async fn propose_all(g: &Group, node: u64, number: u64, kind: ProposalKind) {
-    let (state, by) = (g.wait(node, "nothing", |_| true).await, g.member(node));
+    let state = g.wait(node, "nothing", |_| true).await;
+    let by = g.member(node);
     for_all(|volume| {
-        let (control, expected_epoch) = (g.node(node).clone(), state.volumes[&volume].epoch);
+        let control = g.node(node).clone();
+        let expected_epoch = state.volumes[&volume].epoch;
         let proposal = Proposal { id: ProposalId(number), volume, expected_epoch, by, kind };
         async move {
             loop {
@@ -40,7 +42,8 @@ async fn r1_many_volumes_fail_over_together_and_a_returning_node_gets_them_in_pi
     }
     // The primary does not lead, so its commands have to be forwarded.
     let (old, new) = if g.leader() == 1 { (2, 1) } else { (1, 2) };
-    let (first, next) = (g.member(old), g.member(new));
+    let first = g.member(old);
+    let next = g.member(new);
     for_all(|id| {
         let control = g.node(old).clone();
         let op = ClusterOp::CreateVolume {

@@ -27,7 +27,8 @@ async fn r31_a_leader_is_elected_when_only_the_outgoing_leader_has_the_end_of_a_
 
     let open = |id: u64| open_uncounted(&System::new(boot_time), &g.options(id).dir, NodeId(id)).unwrap().0;
     let mut log = open(outgoing).entries(..).unwrap();
-    let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([heir]));
+    let old = BTreeSet::from([1, 2, 3]);
+    let new = BTreeSet::from([heir]);
     for sets in [vec![old, new.clone()], vec![new]] {
         let last = log.last().unwrap().log_id;
         let payload = EntryPayload::Membership(Membership::new(sets, nodes.clone()));

@@ -153,7 +153,8 @@ fn a_disk_that_grew_or_moved_or_tells_more_of_itself_is_the_same() {
     let fake = Fake::new();
     let disk = fake.virtio(4, 1, "A", GIB);
     let recorded = disk.identity();
-    let (fake, other) = (Fake::new(), Fake::new());
+    let fake = Fake::new();
+    let other = Fake::new();
     assert_eq!(fake.virtio(4, 1, "A", 2 * GIB).likeness(&recorded), Likeness::Same);
     let moved = other.virtio(9, 1, "A", GIB);
     assert_eq!(moved.likeness(&recorded), Likeness::Moved);
@@ -181,7 +182,8 @@ fn a_disk_that_grew_or_moved_or_tells_more_of_itself_is_the_same() {
 fn r15_disks_that_cannot_be_told_apart_are_not_guessed() {
     let recorded = Fake::new().virtio(4, 1, "same", GIB).identity();
     let fake = Fake::new();
-    let (one, two) = (fake.virtio(6, 1, "same", GIB), fake.virtio(7, 2, "same", GIB));
+    let one = fake.virtio(6, 1, "same", GIB);
+    let two = fake.virtio(7, 2, "same", GIB);
     let error = fake.choose(recorded, Some(&one), false, &[]).unwrap_err();
     assert!(matches!(error, OpenError::Alike { .. }));
     let text = error.to_string();
@@ -317,7 +319,8 @@ fn r15_what_a_client_wrote_and_whether_udev_looked_at_it_change_nothing() {
 #[test]
 fn r15_a_disk_with_the_serial_number_of_a_volumes_disk_is_not_its_disk() {
     let fake = Fake::new();
-    let (system, own) = (fake.virtio(3, 0, "same", GIB), fake.virtio(4, 1, "same", GIB));
+    let system = fake.virtio(3, 0, "same", GIB);
+    let own = fake.virtio(4, 1, "same", GIB);
     let (_dir, a) = volume("va", own.identity());
     let (_dir, b) = volume("vb", Fake::new().virtio(9, 1, "same", GIB).identity());
     let on = |fake: &Fake, device: &Device| volume_of(&fake.machine(), device, &[b.clone(), a.clone()]);
@@ -330,7 +333,8 @@ fn r15_a_disk_with_the_serial_number_of_a_volumes_disk_is_not_its_disk() {
     assert!(matches!(error, Err(OpenError::OtherVolume { .. })), "{error:?}");
     // No disk is at a recorded place. The moved disk is accepted, but the disk of the root file system never is.
     let fake = Fake::new();
-    let (system, moved) = (fake.virtio(3, 0, "same", GIB), fake.virtio(7, 1, "same", GIB));
+    let system = fake.virtio(3, 0, "same", GIB);
+    let moved = fake.virtio(7, 1, "same", GIB);
     fake.file("proc/self/mountinfo", "22 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n");
     assert_eq!(on(&fake, &system), None);
     assert!(on(&fake, &moved).is_some());
@@ -354,7 +358,8 @@ fn r15_the_disk_of_the_running_system_is_no_candidate() {
     {
         let fake = Fake::new();
         fake.boot(BOOT + 1);
-        let (system, own) = (fake.virtio(3, 0, "A", GIB), fake.virtio(4, 1, "B", GIB));
+        let system = fake.virtio(3, 0, "A", GIB);
+        let own = fake.virtio(4, 1, "B", GIB);
         fake.add(part, (254, 1), GIB / 2, &[("partition", "1\n"), ("start", "2048\n")]);
         fake.add("virtual/block/dm-0", (253, 0), GIB / 4, &[("dm/uuid", "LVM-root\n")]);
         fake.add("virtual/block/dm-1", (253, 1), GIB / 4, &[("dm/uuid", "LVM-of-the-client\n")]);
@@ -379,7 +384,8 @@ fn r15_the_disk_of_the_running_system_is_no_candidate() {
 fn r15_metadata_of_the_first_release_is_taken_over_as_far_as_it_can_be_known() {
     let old = |minor: u32, size: u64| of_number(rustix::fs::makedev(254, minor), size);
     let fake = Fake::new();
-    let (b, c) = (fake.virtio(4, 1, "B", GIB), fake.virtio(5, 2, "C", GIB));
+    let b = fake.virtio(4, 1, "B", GIB);
+    let c = fake.virtio(5, 2, "C", GIB);
     // Without a reboot the device number is unchanged, so it identifies the disk, whatever the config names.
     assert_eq!(fake.finds(old(16, GIB), &b), b);
     assert_eq!(fake.finds(old(32, GIB), &b), c);

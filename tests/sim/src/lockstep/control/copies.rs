@@ -47,7 +47,8 @@ impl World<'_> {
     /// Begins a calm, if three voters or more run, are registered, and agree.
     fn calm(&mut self) -> bool {
         let Some((_, first)) = self.cluster.ups().next() else { return false };
-        let (state, leader) = (first.state.borrow().clone(), first.control.leader());
+        let state = first.state.borrow().clone();
+        let leader = first.control.leader();
         let agrees = self.cluster.machines.values().all(|m| {
             self.cluster.up(m.id).is_some_and(|up| {
                 let is_registered = state.newest(NodeId(m.id)) == Some(up.control.incarnation());
@@ -129,7 +130,8 @@ impl World<'_> {
                 || state.nodes.get(&NodeId(id)).is_some_and(|n| n.store == store)
         };
         if self.cluster.ups().any(|(m, up)| m.id != id && is_admitted(&up.state.borrow())) {
-            (self.outcast, self.copies.rejoined) = (None, true);
+            self.outcast = None;
+            self.copies.rejoined = true;
             *self.faults.entry("rejoined").or_default() += 1;
         }
         Ok(())
@@ -146,12 +148,14 @@ impl World<'_> {
         }
         if !self.copies.prepared {
             self.end_process(id, true);
-            let (clock, starts) =
-                (self.cluster.machines[&id].clock, state.newest(node).map_or(0, |run| run.boot));
+            let clock = self.cluster.machines[&id].clock;
+            let starts = state.newest(node).map_or(0, |run| run.boot);
             self.cluster.add_joining(id, clock, cluster, starts);
             self.checks.forget(id);
             self.disk_failures.remove(&id);
-            (self.copies.prepared, self.outcast_run, self.rolled_back) = (true, None, None);
+            self.copies.prepared = true;
+            self.outcast_run = None;
+            self.rolled_back = None;
             if state.nodes[&node].kind == NodeKind::Data {
                 self.stubs.insert(id, Stub::default());
             }

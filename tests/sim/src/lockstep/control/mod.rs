@@ -673,7 +673,8 @@ impl<'t> World<'t> {
 
     fn propose(&mut self, id: u64, proposal: Proposal) {
         self.say(&format!("n{id} proposes {:?} at epoch {}", proposal.kind, proposal.expected_epoch));
-        let (answers, run) = (Arc::clone(&self.answers), self.runs.get(&id).copied().unwrap_or(0));
+        let answers = Arc::clone(&self.answers);
+        let run = self.runs.get(&id).copied().unwrap_or(0);
         self.cluster.with(id, |process, control| {
             let control = control.clone();
             process.start(async move {
@@ -686,7 +687,8 @@ impl<'t> World<'t> {
     fn submit(&mut self, id: u64, name: &'static str, op: ClusterOp) {
         self.say(&format!("operator at n{id}: {op:?}"));
         *self.faults.entry(name).or_default() += 1;
-        let (answers, run) = (Arc::clone(&self.answers), self.runs.get(&id).copied().unwrap_or(0));
+        let answers = Arc::clone(&self.answers);
+        let run = self.runs.get(&id).copied().unwrap_or(0);
         self.cluster.with(id, |process, control| {
             let control = control.clone();
             process.start(async move {

@@ -29,7 +29,8 @@ impl World<'_> {
         let data: Vec<u64> = self.stubs.keys().copied().collect();
         let node = NodeId(self.rng.pick(&data));
         let newest = state.newest(node).map(|incarnation| Member { node, incarnation });
-        let (volume, expected_epoch) = (VOL, v.epoch);
+        let volume = VOL;
+        let expected_epoch = v.epoch;
         // Once faults have ended the operator only gives a volume a primary that has none.
         let choice = if self.faulty { self.rng.below(100) } else { 100 };
         match choice {
@@ -63,7 +64,8 @@ impl World<'_> {
             42..60 if self.outcast.is_some() => self.replace(at, &state),
             60..75 => self.change_nodes(at, &state),
             75..80 => {
-                let (from, to) = (v.name.clone(), self.rng.pick(&["vol0", "db"]).into());
+                let from = v.name.clone();
+                let to = self.rng.pick(&["vol0", "db"]).into();
                 self.submit(at, "rename", ClusterOp::RenameVolume { volume, from, to });
             }
             100 if self.is_hopeless(v, &state) => {

@@ -35,7 +35,8 @@ impl Image {
 
     /// Fails unless the two have the same size and content.
     pub(crate) fn check_equals(&self, wanted: &Self) -> Result<()> {
-        let (len, wanted_len) = (self.0.len() * SECTOR, wanted.0.len() * SECTOR);
+        let len = self.0.len() * SECTOR;
+        let wanted_len = wanted.0.len() * SECTOR;
         match (0..self.0.len()).find(|sector| self.at(*sector) != wanted.at(*sector)) {
             _ if len != wanted_len => bail!("it has {len} bytes in place of {wanted_len}"),
             Some(sector) => bail!("the sector at {} has changed", sector * SECTOR),
@@ -182,8 +183,8 @@ impl Timeline {
                 Some((written, _)) => format!("what step {written} wrote"),
                 None => "what no client wrote there".to_owned(),
             };
-            let (at, changed) =
-                (sector * SECTOR, Vec::from_iter(history.iter().rev().take(6).map(|(at, _)| at)));
+            let changed = Vec::from_iter(history.iter().rev().take(6).map(|(at, _)| at));
+            let at = sector * SECTOR;
             bail!(
                 "no step in {steps:?} explains volume {volume} of the group; at step {step}, the sector at {at} holds \
                  {holds}; it was last changed in the steps {changed:?}"

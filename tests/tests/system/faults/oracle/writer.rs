@@ -92,8 +92,10 @@ impl Running {
         may_be_full: MayBeFull,
         seed: u64,
     ) -> Self {
-        let (shared, random) = (Arc::new(Shared::default()), Random::new(seed));
-        let (links, content) = (Vec::new(), Vec::new());
+        let shared = Arc::new(Shared::default());
+        let random = Random::new(seed);
+        let links = Vec::new();
+        let content = Vec::new();
         let writer =
             Writer { timeline, targets, may_be_full, random, links, content, shared: Arc::clone(&shared) };
         Self { thread: Some(thread::spawn(move || writer.run())), shared }
@@ -145,7 +147,8 @@ impl Writer {
         self.persist(|writer| writer.reconnect().map(|found| writer.content = found))?;
         loop {
             let is_last = self.shared.is_to_stop.load(Ordering::SeqCst);
-            let (batch, is_flushed) = (self.draw_batch(), is_last || self.random.chance(1, 5));
+            let batch = self.draw_batch();
+            let is_flushed = is_last || self.random.chance(1, 5);
             self.persist(|writer| writer.carry_out(&batch, is_flushed))?;
             locked(&self.timeline).end(is_flushed);
             self.shared.flushes.fetch_add(u64::from(is_flushed), Ordering::SeqCst);
@@ -254,8 +257,9 @@ impl Writer {
 
     /// Draws requests that share no sector, and begins their step.
     fn draw_batch(&mut self) -> Vec<Planned> {
-        let (mut batch, mut changes, mut taken) =
-            (Vec::new(), Vec::new(), Vec::<(usize, Range<usize>)>::new());
+        let mut batch = Vec::new();
+        let mut changes = Vec::new();
+        let mut taken = Vec::<(usize, Range<usize>)>::new();
         for _ in 0..=self.below(6) {
             let volume = self.below(self.content.len());
             let range = self.draw_range(self.content[volume].len());
@@ -267,7 +271,8 @@ impl Writer {
                 continue;
             }
             taken.push((volume, sectors.clone()));
-            let (offset, len) = (range.start as u64, range.len() as u32);
+            let offset = range.start as u64;
+            let len = range.len() as u32;
             let request = match self.below(10) {
                 0..=2 => Request::Read { offset, len },
                 3 => Request::Trim { offset, len },
@@ -278,8 +283,8 @@ impl Writer {
                     Request::Write { offset, data, fua: self.random.chance(1, 12) }
                 }
             };
-            let (content, is_fua) =
-                (&mut self.content[volume], matches!(request, Request::Write { fua: true, .. }));
+            let content = &mut self.content[volume];
+            let is_fua = matches!(request, Request::Write { fua: true, .. });
             match &request {
                 Request::Write { data, .. } => content[range].copy_from_slice(data),
                 Request::Trim { .. } | Request::WriteZeroes { .. } => content[range].fill(0),

@@ -35,7 +35,8 @@ fn read(dir: &Path, group: &Group, backup: &Value) -> Result<Vec<Image>> {
 
 /// Checks a backup of the mirrored volumes.
 pub(crate) fn check_backup(world: &World, backup: &Value, steps: RangeInclusive<usize>) -> Result<()> {
-    let (images, id) = (read(&world.path(BACKUPS), &world.shop, backup)?, text(&backup["id"]));
+    let images = read(&world.path(BACKUPS), &world.shop, backup)?;
+    let id = text(&backup["id"]);
     world
         .shop
         .check_point(id, &Vec::from_iter(images.into_iter().enumerate()), steps)
@@ -43,7 +44,8 @@ pub(crate) fn check_backup(world: &World, backup: &Value, steps: RangeInclusive<
 }
 
 pub(crate) fn back_up(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, from) = (operator.world, oldest_step(operator, &operator.world.shop));
+    let world = operator.world;
+    let from = oldest_step(operator, &operator.world.shop);
     let dir = world.path(BACKUPS).display().to_string();
     let made = operator.must(Near, &format!("backup db,wal --to {dir} --keep 3x1s --full-every 1m --pin"))?;
     check_backup(world, &made, from..=world.shop.now())?;
@@ -60,8 +62,10 @@ pub(crate) fn back_up(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 pub(super) fn restore(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, names) = (operator.world, ["db-restored", "wal-restored"]);
-    let (dir, flags) = (world.path(BACKUPS), checksums(operator));
+    let world = operator.world;
+    let names = ["db-restored", "wal-restored"];
+    let dir = world.path(BACKUPS);
+    let flags = checksums(operator);
     let line = format!(
         "restore --from {} --volume db,wal --as {} --pool main {flags}",
         dir.display(),
@@ -78,7 +82,9 @@ pub(super) fn restore(operator: &mut Operator<'_>) -> Result<()> {
 
 /// Returns the mirrored volumes to their newest backup.
 pub(super) fn restore_in_place(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, group, dir) = (operator.world, &operator.world.shop, operator.world.path(BACKUPS));
+    let world = operator.world;
+    let group = &operator.world.shop;
+    let dir = operator.world.path(BACKUPS);
     let _turn = locked(&group.turn);
     // No other play may prune that backup meanwhile.
     let lock = fs::File::open(dir.join("lock"))?;
@@ -111,8 +117,11 @@ pub(super) fn restore_in_place(operator: &mut Operator<'_>) -> Result<()> {
 
 /// Has the cluster back the volume `home` up, beside a run by hand.
 pub(super) fn plan_backups(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, group, dir) = (operator.world, &operator.world.home, operator.world.path("planned"));
-    let (from, shown) = (oldest_step(operator, group), dir.display());
+    let world = operator.world;
+    let group = &operator.world.home;
+    let dir = operator.world.path("planned");
+    let from = oldest_step(operator, group);
+    let shown = dir.display();
     operator.must(Near, "backup require on")?;
     let plan =
         format!("backup plan home --volumes home --to {shown} --keep 2x2s --check-every 2s --full-every 1m");

@@ -31,7 +31,8 @@ fn wait_standby(world: &World, site: Site) -> Result<()> {
 
 /// Checks that the far site gets a recovery point with all that was written before the call.
 pub(crate) fn check_recovery_point(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, from) = (operator.world, operator.world.shop.now());
+    let world = operator.world;
+    let from = operator.world.shop.now();
     world.wait_fresh_recovery_point()?;
     let kept = snapshots::take(operator, Far, &world.shop, from).context("the recovery point")?;
     operator.remove(Far, &format!("snapshot delete db,wal@{} --yes", kept.name))
@@ -58,7 +59,8 @@ pub(super) fn compare_sites(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 pub(super) fn rehearse(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, names) = (operator.world, ["db-test", "wal-test"]);
+    let world = operator.world;
+    let names = ["db-test", "wal-test"];
     operator.make(Far, &format!("mirror test shop {}", checksums(operator)), &names)?;
     let images = world.read_group(Far, &world.shop, "-test")?;
     world.shop.check(&images, world.shop.since_audit()).context("the rehearsal")?;
@@ -128,7 +130,8 @@ pub(super) fn switch(operator: &mut Operator<'_>) -> Result<()> {
 
 /// The far site is promoted, often in the middle of a pass. The first site follows, and takes its role back.
 pub(super) fn disaster(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, shop) = (operator.world, &operator.world.shop);
+    let world = operator.world;
+    let shop = &operator.world.shop;
     let _turn = locked(&shop.turn);
     operator.must(Near, "mirror set shop --rate 100KB")?;
     (0..3).try_for_each(|_| world.wait_progress(shop))?;

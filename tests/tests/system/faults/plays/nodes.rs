@@ -31,7 +31,8 @@ pub(super) fn drain(operator: &mut Operator<'_>) -> Result<()> {
 
 pub(super) fn second_pool(operator: &mut Operator<'_>) -> Result<()> {
     let machine = operator.any(Near);
-    let (name, dir) = (&machine.name, machine.pool.at.join("second"));
+    let name = &machine.name;
+    let dir = machine.pool.at.join("second");
     let change_disk = |change: &dyn Fn() -> std::io::Result<()>| {
         let _turn = locked(&machine.turn);
         change().map_err(Into::into).and_then(|()| machine.pool.sync())
@@ -46,7 +47,8 @@ pub(super) fn second_pool(operator: &mut Operator<'_>) -> Result<()> {
 
 /// A node gives all its replicas away, and gets its share back.
 pub(super) fn rebalance(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, name) = (operator.world, &operator.any(Near).name);
+    let world = operator.world;
+    let name = &operator.any(Near).name;
     let copies = || {
         let status = world.wait("a status", || world.status(Near))?;
         anyhow::Ok(status.volume(SHARED)?.replicas.len())
@@ -60,7 +62,8 @@ pub(super) fn rebalance(operator: &mut Operator<'_>) -> Result<()> {
 
 /// Two nodes share a zone, which is lost as soon as health allows that.
 pub(super) fn lose_zone(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, mut machines) = (operator.world, operator.world.members(Near));
+    let world = operator.world;
+    let mut machines = operator.world.members(Near);
     machines.rotate_left(operator.below(4));
     operator.expect_trouble();
     for (machine, zone) in machines.iter().zip(["a", "a", "b", "c"]) {
@@ -128,13 +131,15 @@ fn take_out(operator: &mut Operator<'_>, old: &Machine, line: &str) -> Result<()
 }
 
 pub(super) fn replace_node(operator: &mut Operator<'_>) -> Result<()> {
-    let (old, new) = (operator.victim(), operator.world.spare()?);
+    let old = operator.victim();
+    let new = operator.world.spare()?;
     join(operator, new)?;
     take_out(operator, old, &format!("node replace {} --by {}", old.name, new.name))
 }
 
 pub(super) fn remove_node(operator: &mut Operator<'_>) -> Result<()> {
-    let (old, new) = (operator.victim(), operator.world.spare()?);
+    let old = operator.victim();
+    let new = operator.world.spare()?;
     join(operator, new)?;
     operator.steer(Near, |status| {
         let mut on_old = status.volumes.iter().filter(|volume| volume.replica(&old.name).is_ok());
@@ -146,7 +151,9 @@ pub(super) fn remove_node(operator: &mut Operator<'_>) -> Result<()> {
 
 /// A machine dies for good, before any fault of the round strikes.
 pub(super) fn lose_node(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, old, new) = (operator.world, operator.victim(), operator.world.spare()?);
+    let world = operator.world;
+    let old = operator.victim();
+    let new = operator.world.spare()?;
     {
         let _turn = locked(&old.turn);
         world.story.tell(&format!("{} is lost", old.name));
@@ -167,7 +174,8 @@ pub(super) fn rejoin(operator: &mut Operator<'_>) -> Result<()> {
     machine.end(End::Stop)?;
     operator.expect_trouble();
     let token = operator.token(&format!("node rejoin {} {VALID}", machine.name))?;
-    let (home, config) = (machine.home(), machine.config());
+    let home = machine.home();
+    let config = machine.config();
     operator
         .must_on(machine, &format!("join {token} --dir {} --config {}", home.display(), config.display()))?;
     machine.start()

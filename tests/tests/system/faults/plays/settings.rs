@@ -45,7 +45,8 @@ pub(super) fn life_of_a_service(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 pub(super) fn access(operator: &mut Operator<'_>) -> Result<()> {
-    let (name, dir) = (operator.pick(&VOLUMES), operator.world.path("web"));
+    let name = operator.pick(&VOLUMES);
+    let dir = operator.world.path("web");
     let has = |status: &Status, is_wanted| {
         is(status, name, |volume| volume.more["allow"]["web"].is_null() != is_wanted)
     };
@@ -72,7 +73,8 @@ pub(super) fn notices(operator: &mut Operator<'_>) -> Result<()> {
 
 /// A file that `export` has printed takes a later change back.
 pub(super) fn apply(operator: &mut Operator<'_>) -> Result<()> {
-    let (file, before) = (operator.world.path("cluster.toml"), operator.must(Near, "export")?);
+    let file = operator.world.path("cluster.toml");
+    let before = operator.must(Near, "export")?;
     fs::write(&file, text(&before))?;
     let name = operator.pick(&VOLUMES);
     operator.must(Near, &format!("volume set {name} --peer-timeout 3456"))?;
@@ -84,7 +86,8 @@ pub(super) fn apply(operator: &mut Operator<'_>) -> Result<()> {
 
 pub(super) fn mistakes(operator: &mut Operator<'_>) -> Result<()> {
     let volume = one_of(operator, &VOLUMES)?;
-    let (name, primary) = (volume.name, volume.primary.context("no primary")?);
+    let name = volume.name;
+    let primary = volume.primary.context("no primary")?;
     for (line, kind) in [
         (format!("volume create {name} --size 1MiB"), "exists"),
         ("volume delete home".to_owned(), "in_use"),

@@ -86,7 +86,8 @@ pub(super) fn roll_back(operator: &mut Operator<'_>) -> Result<()> {
 pub(crate) fn clone(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let group = operator.pick(&world.groups());
-    let (snapshot, place) = (borrow(operator, group)?, operator.below(group.volumes.len()));
+    let snapshot = borrow(operator, group)?;
+    let place = operator.below(group.volumes.len());
     operator.discard(Near, &["clone"])?;
     let from = format!("{}@{}", group.volumes[place], snapshot.name);
     operator.make(
@@ -104,11 +105,14 @@ pub(crate) fn clone(operator: &mut Operator<'_>) -> Result<()> {
 
 /// Sends a snapshot and an increment through files to a new volume, at the far site if there is one.
 pub(super) fn send(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, group) = (operator.world, &operator.world.home);
+    let world = operator.world;
+    let group = &operator.world.home;
     let site = world.sites()[world.sites().len() - 1];
     let flags = if site == Far { checksums(operator).into() } else { placement(operator, 2) };
-    let (base, dir) = (borrow(operator, group)?, world.path("streams"));
-    let (later, file) = (take_now(operator, group)?, dir.join("stream").display().to_string());
+    let base = borrow(operator, group)?;
+    let dir = world.path("streams");
+    let later = take_now(operator, group)?;
+    let file = dir.join("stream").display().to_string();
     let write = |operator: &mut Operator<'_>, what: &str| {
         operator.insist(|operator| {
             let _absent = fs::remove_dir_all(&dir);

@@ -19,7 +19,8 @@ const SIZE_MAX: u64 = 3 << 20;
 
 /// One of these volumes, as it is now.
 pub(super) fn one_of(operator: &mut Operator<'_>, names: &[&str]) -> Result<VolumeStatus> {
-    let (name, world) = (operator.pick(names), operator.world);
+    let name = operator.pick(names);
+    let world = operator.world;
     world.wait(name, || world.status(Near)?.volume(name).cloned())
 }
 
@@ -32,7 +33,8 @@ pub(super) fn move_primary(operator: &mut Operator<'_>) -> Result<()> {
         let volume = one_of(operator, &VOLUMES)?;
         let mut others = holders(&volume);
         others.retain(|node| volume.primary.as_ref() != Some(node));
-        let (name, to) = (&volume.name, operator.pick(&others));
+        let name = &volume.name;
+        let to = operator.pick(&others);
         let is_done = |now: &VolumeStatus| now.primary.as_ref() == Some(&to) || now.replica(&to).is_err();
         let order = || Order::any(format!("volume move {name} --to {to}"));
         operator.steer(Near, |status| (!is(status, name, is_done)).then(order))?;
@@ -43,7 +45,8 @@ pub(super) fn move_primary(operator: &mut Operator<'_>) -> Result<()> {
 pub(super) fn demote(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let group = operator.pick(&world.groups());
-    let (_turn, name) = (locked(&group.turn), operator.pick(group.volumes));
+    let _turn = locked(&group.turn);
+    let name = operator.pick(group.volumes);
     let is_demoted = |volume: &VolumeStatus| volume.more["demoted"] == true && volume.primary.is_none();
     operator.achieve(Near, &format!("volume demote {name}"), |status| is(status, name, is_demoted))?;
     let choice = operator.below(6);
@@ -83,7 +86,8 @@ pub(super) fn grow_and_verify(operator: &mut Operator<'_>) -> Result<()> {
 pub(super) fn rename(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let group = operator.pick(&[&world.shop, &world.shop, &world.home]);
-    let (_turn, place) = (locked(&group.turn), operator.below(group.volumes.len()));
+    let _turn = locked(&group.turn);
+    let place = operator.below(group.volumes.len());
     let name = group.volumes[place];
     let snapshot =
         world.switches.is_on("snapshots").then(|| snapshots::borrow(operator, group)).transpose()?;
@@ -101,7 +105,8 @@ pub(super) fn rename(operator: &mut Operator<'_>) -> Result<()> {
 
 /// The client of a volume loses its grant while it writes, and later gets it back.
 pub(super) fn move_grant(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, other) = (operator.world, "192.0.2.1");
+    let world = operator.world;
+    let other = "192.0.2.1";
     operator.make(
         Near,
         &format!("volume create granted --size 1MiB --blank {}", placement(operator, 2)),
@@ -151,17 +156,19 @@ pub(super) fn life_of_a_volume(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 pub(super) fn adopt(operator: &mut Operator<'_>) -> Result<()> {
-    let (world, mut machines) = (operator.world, operator.world.members(Near));
+    let world = operator.world;
+    let mut machines = operator.world.members(Near);
     let machine = machines.swap_remove(operator.below(machines.len()));
-    let (file, other) = (machine.pool.at.join("old.img"), operator.pick(&machines));
+    let file = machine.pool.at.join("old.img");
+    let other = operator.pick(&machines);
     let content = {
         let _turn = locked(&machine.turn);
         files::make_random(&file, 1 << 20, operator.below(usize::MAX) as u64)?;
         machine.pool.sync()?;
         Image::of(&fs::read(&file)?)
     };
-    let (from, nodes) =
-        (format!("{}:{}", machine.name, file.display()), format!("{},{}", machine.name, other.name));
+    let from = format!("{}:{}", machine.name, file.display());
+    let nodes = format!("{},{}", machine.name, other.name);
     operator.make(Near, &format!("volume create adopted --adopt {from} --replicas {nodes}"), &["adopted"])?;
     operator.must(Near, &format!("volume move adopted --to {}", other.name))?;
     world.read(Near, "adopted")?.check_equals(&content)?;
@@ -174,9 +181,11 @@ pub(super) fn adopt(operator: &mut Operator<'_>) -> Result<()> {
 
 pub(super) fn move_replica(operator: &mut Operator<'_>) -> Result<()> {
     let volume = one_of(operator, &VOLUMES)?;
-    let (name, mut others) = (&volume.name, operator.world.members(Near));
+    let name = &volume.name;
+    let mut others = operator.world.members(Near);
     others.retain(|machine| volume.replica(&machine.name).is_err());
-    let (new, old) = (&operator.pick(&others).name, operator.pick(&holders(&volume)));
+    let new = &operator.pick(&others).name;
+    let old = operator.pick(&holders(&volume));
     operator.must(Near, &format!("volume add-replica {name} --on {new}"))?;
     let is_moved = |volume: &VolumeStatus| volume.replica(&old).is_err() && volume.replica(new).is_ok();
     operator.achieve(Near, &format!("volume remove-replica {name} --on {old}"), |status| {

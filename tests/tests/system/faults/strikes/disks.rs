@@ -118,7 +118,8 @@ pub(super) fn rot(strike: &mut Strike<'_>) -> Result<()> {
 
 /// In a catalog, in the table, and in the slots that are used first.
 pub(super) fn rot_in_snapshots(strike: &mut Strike<'_>) -> Result<()> {
-    let (catalog, slots) = (CATALOGS[strike.below(2)], SLOTS..SLOTS + (2 << 20));
+    let catalog = CATALOGS[strike.below(2)];
+    let slots = SLOTS..SLOTS + (2 << 20);
     rot_in(strike, "store", &[vec![catalog..catalog + 128, TABLE..TABLE + 4096], vec![slots; 6]].concat())
 }
 

@@ -73,11 +73,12 @@ pub(crate) struct Machine {
 impl Machine {
     /// A machine without a node. Its files lie in `dir`.
     pub(super) fn new(dir: PathBuf, name: &str, number: u8, bridge: &Bridge, seed: u64) -> Result<Self> {
-        let (host, seed) = (bridge.host(number), seed << 8 | u64::from(number));
+        let host = bridge.host(number);
+        let seed = seed << 8 | u64::from(number);
         fs::create_dir(&dir)?;
         let proxy = |(port, traffic): &(u16, Traffic)| {
-            let (at, to) =
-                (SocketAddr::new(Bridge::addr(number), *port), (Ipv4Addr::LOCALHOST, *port).into());
+            let at = SocketAddr::new(Bridge::addr(number), *port);
+            let to = (Ipv4Addr::LOCALHOST, *port).into();
             Proxy::start(&format!("{traffic:?} of {name}"), *traffic, at, to, seed)
         };
         let ports = if number.is_multiple_of(2) { &PORTS[..] } else { &[] };
@@ -117,7 +118,9 @@ impl Machine {
     /// What `init` and `join` need to know of this machine.
     pub(crate) fn place(&self) -> String {
         let nat = if self.proxies.is_empty() { "" } else { "127.0.0.1 --advertise " };
-        let (address, home, config) = (Bridge::addr(self.number), self.home(), self.config());
+        let address = Bridge::addr(self.number);
+        let home = self.home();
+        let config = self.config();
         format!("--listen {nat}{address} --dir {} --config {}", home.display(), config.display())
     }
 

@@ -107,7 +107,8 @@ pub(crate) struct World {
 impl World {
     /// Machines without nodes. The calling thread moves to the network of their clients.
     pub(crate) fn new(seed: u64, switches: Switches) -> Result<Self> {
-        let (dir, bridge) = (SharedDir::new()?, Bridge::new(6)?);
+        let dir = SharedDir::new()?;
+        let bridge = Bridge::new(6)?;
         let machine = |(number, name)| Machine::new(dir.0.path().join(name), name, number, &bridge, seed);
         let machines = (1..).zip(NEAR.into_iter().chain([FAR])).map(machine).collect::<Result<_>>()?;
         fs::create_dir(dir.0.path().join("tmp"))?;

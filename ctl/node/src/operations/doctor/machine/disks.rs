@@ -29,7 +29,8 @@ const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Inspects the disks of the control store in `dir` and of these replicas. `tell` gets each change of the results, so
 /// that they are known up to the step that hangs.
 pub(super) fn look(dir: &Path, replicas: &[(String, VolumePaths)], tell: impl Fn(&dyn Fn(&mut Storage))) {
-    let (mut known, mut disks) = (BTreeMap::new(), 0);
+    let mut known = BTreeMap::new();
+    let mut disks = 0;
     let store = dir.join("control.redb");
     let files =
         replicas.iter().flat_map(|(name, paths)| [(Some(name), &paths.data), (Some(name), &paths.meta)]);
@@ -84,7 +85,8 @@ fn block_device(disk: &mut DiskFacts, number: u64, volume: &str, is_timed: bool)
     let device = File::open(&disk.path)?;
     disk.flush_us = is_timed.then(|| median(|| device.sync_data())).transpose()?;
     let found = signatures(&disk.path).map_err(io::Error::other)?;
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
     let udev = system_text::read(format!("/run/udev/data/b{major}:{minor}")).unwrap_or_default();
     disk.content = (!found.is_empty()).then(|| DeviceContent {
         signatures: found.to_string(),
@@ -96,7 +98,8 @@ fn block_device(disk: &mut DiskFacts, number: u64, volume: &str, is_timed: bool)
 }
 
 fn median(flush: impl Fn() -> io::Result<()>) -> io::Result<u64> {
-    let (begun, mut times) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut times = Vec::new();
     while times.is_empty() || times.len() < FLUSHES && begun.elapsed() < FLUSHES_TIME {
         let start = Instant::now();
         flush()?;

@@ -19,7 +19,8 @@ pub(super) fn of_node(config: &NodeConfig) -> Config {
 /// Facts that follow from a config alone, whichever machine it is for.
 pub fn of_file(config: &NodeConfig) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let (timing, nbd) = (&config.timing, &config.nbd);
+    let timing = &config.timing;
+    let nbd = &config.nbd;
     let mut settings = vec![
         ("timing.renew_ms", ms(timing.renew).to_string()),
         ("timing.heartbeat_ms", ms(timing.heartbeat).to_string()),

@@ -45,7 +45,8 @@ impl Sites<'_> {
 
     /// A service of the source has gone to other volumes, and the mirror has not.
     fn moved(&self, service: &OutlinedService) -> Option<(String, String)> {
-        let (name, [source, standby]) = (&service.name, self.called);
+        let name = &service.name;
+        let [source, standby] = self.called;
         let takes_over = |far: &OutlinedService| {
             let is_its = far.name == *name || service.has_served && twin(far, self.source).is_none();
             is_its && far.is_enabled && !far.volumes.is_empty()
@@ -76,7 +77,8 @@ impl Sites<'_> {
 
     /// The standby would not take a service of the source over as it is.
     fn unmatched(&self, service: &OutlinedService) -> Option<(String, String)> {
-        let (name, [source, standby]) = (&service.name, self.called);
+        let name = &service.name;
+        let [source, standby] = self.called;
         let site = self.standby.filter(|_| service.is_bound)?;
         let twin = twin(service, site);
         if let Some(far) = twin.filter(|far| {
@@ -135,8 +137,11 @@ mod tests {
     type Edit = fn(&mut Vec<OutlinedService>);
 
     fn site(has_served: bool, edit: Edit) -> Outline {
-        let (name, volumes) = ("pg".into(), [0].into());
-        let (is_bound, is_enabled, has_node) = (true, true, true);
+        let name = "pg".into();
+        let volumes = [0].into();
+        let is_bound = true;
+        let is_enabled = true;
+        let has_node = true;
         let mut services = vec![OutlinedService {
             name,
             volumes,
@@ -154,8 +159,11 @@ mod tests {
     #[test]
     fn a_service_that_runs_nowhere_or_twice_is_named_with_the_cause() {
         let same: Edit = |_| {};
-        let moved: Edit =
-            |all| (all[0].volumes, all[0].is_bound, all[0].has_others) = ([].into(), false, true);
+        let moved: Edit = |all| {
+            all[0].volumes = [].into();
+            all[0].is_bound = false;
+            all[0].has_others = true;
+        };
         let renamed: Edit = |all| all[0].name = "postgres".into();
         let stopped: Edit = |all| all[0].is_enabled = false;
         let cases: &[(Edit, Option<Edit>, &str, bool)] = &[
@@ -174,14 +182,18 @@ mod tests {
             (moved, None, "would run at both sites", true),
             (Vec::clear, Some(same), "runs nowhere: A does not have it", false),
             (
-                |all| (all[0].is_enabled, all[0].has_served) = (false, false),
+                |all| {
+                    all[0].is_enabled = false;
+                    all[0].has_served = false;
+                },
                 Some(same),
                 "A has it stopped",
                 false,
             ),
         ];
         for &(source, standby, words, bars) in cases {
-            let (source, standby) = (&site(true, source), standby.map(|edit| site(false, edit)));
+            let source = &site(true, source);
+            let standby = standby.map(|edit| site(false, edit));
             let gaps = Sites { name: "shop", source, standby: standby.as_ref(), called: ["A", "B"] }.gaps();
             let is_right = |gap: &ServiceGap| gap.text.contains(words) && gap.bars_switch == bars;
             assert_eq!(gaps.first().map(is_right), (!words.is_empty()).then_some(true), "{words}: {gaps:?}");

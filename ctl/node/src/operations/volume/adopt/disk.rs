@@ -110,7 +110,8 @@ fn place(ops: &Operations, Location { new, data }: &Location) -> Place {
 }
 
 fn take(cluster: &Cluster, place: &Place, new: &NewVolume, side: Option<&Side>) -> Result<(), Refusal> {
-    let (data, name) = (&place.paths().data, &new.name);
+    let data = &place.paths().data;
+    let name = &new.name;
     if cluster.state().volume_by_name(name).is_some() {
         // Refuse before writing anything, or the existing volume's records of its path and disk would be overwritten.
         return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
@@ -152,7 +153,8 @@ fn check_agrees(cluster: &Cluster, home: &str, data: &Path) -> Result<(), Refusa
 
 /// Cleans up the files and records that interrupted volume creations have left for this file or disk.
 fn clear_remains(ops: &Operations, place: &Place) -> Result<(), Refusal> {
-    let (state, data) = (ops.state(), &place.paths().data);
+    let state = ops.state();
+    let data = &place.paths().data;
     let exists = |volume| state.volumes.contains_key(&volume);
     let given = given::all(&ops.config.dir).into_iter();
     let given: Vec<_> =

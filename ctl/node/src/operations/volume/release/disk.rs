@@ -63,7 +63,8 @@ async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Partin
         ops.volumes.failure(volume).unwrap_or_else(|| "its replica is not open yet; try again".to_string())
     })?;
     let status = handle.status();
-    let (report, named) = (status.report, record.member(ops.config.id));
+    let report = status.report;
+    let named = record.member(ops.config.id);
     let restarted = named != Some(ops.cluster.me());
     let is_whole = report.member == named.map(|member| member.incarnation) && !report.inconsistent;
     // After a reboot without a clean stop, the disk may hold changes that the replication has not seen.
@@ -83,7 +84,8 @@ async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Partin
     if let Some(bad) = status.checksums.as_ref().map(|sums| sums.bad).filter(|bad| *bad > 0) {
         return Err(Refusal::invalid(bad_blocks_text(&record.name, &ops.config.name, bad)));
     }
-    let (place, size) = (ops.volumes.place(record), record.geometry.size());
+    let place = ops.volumes.place(record);
+    let size = record.geometry.size();
     let neighbours = ops.volumes.neighbours(record.file_stem());
     ops.blocking(move |_| {
         let data = data_now(&place, &neighbours)?;

@@ -43,7 +43,8 @@ pub(crate) async fn grow_on_wish(ops: Arc<Operations>) {
 
 async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId, wish: RoomWish) {
     // Writes do not wait again for a failure that has lasted before.
-    let (begun, may_pass) = (Instant::now(), !lock(&failures).remove(&volume));
+    let begun = Instant::now();
+    let may_pass = !lock(&failures).remove(&volume);
     let command = loop {
         let state = ops.state();
         let Some(record) = state.volumes.get(&volume).filter(|record| size_of(record) == wish.size) else {
@@ -135,7 +136,8 @@ pub(super) async fn commit_limit(
 
 /// `volume set --snapshot-limit`.
 pub(crate) async fn set_limit(ops: &Arc<Operations>, request: &SnapshotLimit) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.volume);
+    let state = ops.state();
+    let name = &request.volume;
     let record = find_volume(&state, name)?;
     check_level(&state, Level::STORE_2, "let snapshot space grow")?;
     let limit = Some(request.size).filter(|size| *size > 0);

@@ -85,9 +85,11 @@ impl Handler<calls::Reserve> for Operations {
         let state = self.state();
         let record =
             state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", self.config.name))?;
-        let (committed, pending) = (record.geometry.store(), self.preparations.get(volume));
+        let committed = record.geometry.store();
+        let pending = self.preparations.get(volume);
         let handle = self.volumes.handle(volume).filter(|handle| !handle.is_stopped());
-        let (mut obstacle, mut room) = (None, None);
+        let mut obstacle = None;
+        let mut room = None;
         match (step, &handle) {
             (SpaceStep::Look, _) => {
                 let place =
@@ -134,7 +136,9 @@ mod tests {
 
     #[test]
     fn a_preparation_is_freed_only_if_it_is_neither_committed_nor_asked_about() {
-        let (volume, store, asked) = (VolumeId(1), Store { id: 7, size: 16 << 20 }, Instant::now());
+        let volume = VolumeId(1);
+        let store = Store { id: 7, size: 16 << 20 };
+        let asked = Instant::now();
         let settled = |committed, after| {
             let all = Preparations(Mutex::new([(volume, (store, asked))].into()));
             (all.settle(volume, committed, asked + after), all.get(volume))

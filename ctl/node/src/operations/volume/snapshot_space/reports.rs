@@ -37,7 +37,8 @@ impl<'a> Reports<'a> {
         nodes: &[NodeId],
         step: SpaceStep,
     ) -> Self {
-        let (state, volume) = (ops.state(), record.id);
+        let state = ops.state();
+        let volume = record.id;
         let replicas = record.replicas.iter().map(|replica| replica.node);
         let meant = replicas.filter(|node| nodes.contains(node) || record.member(*node).is_some());
         let asked =
@@ -94,9 +95,11 @@ impl<'a> Reports<'a> {
     /// Fails, with all reasons, if a node has no place for a store of `size` bytes, or if a member cannot prepare it or
     /// does not answer. `is_unasked`: the store may take at most half of a disk that others use too.
     pub(super) fn check(&self, size: u64, is_unasked: bool) -> Result<(), Refusal> {
-        let (mut reasons, mut kind) = (Vec::new(), RefusalKind::Failed);
+        let mut reasons = Vec::new();
+        let mut kind = RefusalKind::Failed;
         for (node, report) in &self.reports {
-            let (name, is_member) = (self.state.node_label(*node), self.record.member(*node).is_some());
+            let name = self.state.node_label(*node);
+            let is_member = self.record.member(*node).is_some();
             let why = match report {
                 Err(why) if is_member => {
                     reasons.push(format!(
@@ -135,7 +138,8 @@ impl<'a> Reports<'a> {
         if reasons.is_empty() {
             return Ok(());
         }
-        let (name, size) = (&self.record.name, bytes(size));
+        let name = &self.record.name;
+        let size = bytes(size);
         Err(kind.with(format!("volume {name} cannot get {size} of snapshot space. {}", reasons.join(". "))))
     }
 

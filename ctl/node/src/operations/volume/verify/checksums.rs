@@ -37,7 +37,8 @@ pub(super) fn needs_reading(sums: &ChecksumStatus) -> bool {
 
 /// Accepts the bad blocks of the primary, or of the node that the request names.
 pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Result<AcceptView, Refusal> {
-    let (state, name) = (ops.state(), &wanted.volume);
+    let state = ops.state();
+    let name = &wanted.volume;
     let volume = find_volume(&state, name)?;
     if !volume.settings.checksums {
         return Err(Refusal::invalid(format!("volume {name} has no checksums, so it has no bad blocks")));
@@ -130,12 +131,14 @@ impl Lack {
 /// Has a volume verified once whenever its replica on this node [`needs_reading`], or its disk is suspect. Runs until
 /// it is dropped.
 pub(crate) async fn cover(ops: &Arc<Operations>) {
-    let (mut states, mut lacks) = (ops.cluster.control.cluster_state(), BTreeMap::new());
+    let mut states = ops.cluster.control.cluster_state();
+    let mut lacks = BTreeMap::new();
     loop {
         let state = states.borrow_and_update().clone();
         let is_summed =
             |volume: &&VolumeRecord| volume.settings.checksums && volume.replica(ops.config.id).is_some();
-        let (mut before, mut has_any) = (std::mem::take(&mut lacks), false);
+        let mut before = std::mem::take(&mut lacks);
+        let mut has_any = false;
         for volume in state.volumes.values().filter(is_summed) {
             has_any = true;
             let Some(sums) = status_here(ops, volume.id).filter(|sums| sums.trouble.is_none()) else {

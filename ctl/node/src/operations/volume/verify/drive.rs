@@ -40,8 +40,10 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
 
 /// Starts a task for each running verification, and drops the records of replicas that are gone.
 async fn follow_runs(ops: Arc<Operations>) {
-    let (mut states, records) = (ops.cluster.control.cluster_state(), &ops.verifications);
-    let (mut tasks, mut driven) = (JoinSet::new(), BTreeSet::new());
+    let mut states = ops.cluster.control.cluster_state();
+    let records = &ops.verifications;
+    let mut tasks = JoinSet::new();
+    let mut driven = BTreeSet::new();
     loop {
         let state = states.borrow_and_update().clone();
         // Do nothing until this incarnation is registered: an older state may lack a volume, whose record would then be
@@ -95,7 +97,8 @@ async fn drive(ops: Arc<Operations>, id: VolumeId) -> VolumeId {
 /// Notes that a run has verified all blocks before `until`. Returns true if nothing is left.
 fn advance(run: &mut VerifyRun, geometry: &Geometry, until: u64) -> bool {
     let block_size = u64::from(geometry.block_size());
-    (run.done_bytes, run.total_bytes) = (until.min(geometry.blocks()) * block_size, geometry.size());
+    run.done_bytes = until.min(geometry.blocks()) * block_size;
+    run.total_bytes = geometry.size();
     let done_bytes = until.saturating_sub(STORE_START) * block_size;
     run.snapshot_space = geometry.store().map(|store| SpaceProgress { done_bytes, total_bytes: store.size });
     run.done_bytes == run.total_bytes && geometry.store().is_none_or(|store| done_bytes >= store.size)
@@ -122,7 +125,8 @@ impl Driver {
         let before = ops.verifications.get(self.id);
         let run = before.as_ref().map(|record| record.run.clone());
         let Some(mut run) = run.filter(|run| run.state == RunState::Running) else { return Ok(()) };
-        let (mut is_news, mut interrupted) = (true, None);
+        let mut is_news = true;
+        let mut interrupted = None;
         if run.by_majority && shape(&volume).has_votes() {
             run.repair_from = Some(ops.config.name.clone());
         }
@@ -130,8 +134,8 @@ impl Driver {
             // Stop the repair: continuing from this primary would overwrite the copy that the operator chose as the
             // source.
             let again = format!("`blkrepl volume verify {} --repair --from {source}` goes on", volume.name);
-            (run.state, run.note) =
-                (RunState::Stopped, Some(format!("{source} is not primary any more; {again}")));
+            run.state = RunState::Stopped;
+            run.note = Some(format!("{source} is not primary any more; {again}"));
         } else {
             let pass = self.pass(&volume, &run).await?;
             let is_whole = advance(&mut run, &volume.geometry, pass.until);
@@ -155,7 +159,8 @@ impl Driver {
     /// The next blocks to read, and the block at which they end. Blocks of the volume that are holes in every copy
     /// count as verified. The snapshot space comes after the volume, and has no holes.
     async fn next_blocks(&self, volume: &VolumeRecord, run: &VerifyRun) -> (Vec<BlockRange>, u64) {
-        let (end, block_size) = (volume.geometry.blocks(), u64::from(volume.geometry.block_size()));
+        let end = volume.geometry.blocks();
+        let block_size = u64::from(volume.geometry.block_size());
         let from = run.done_bytes / block_size;
         if let Some(store) = volume.geometry.store_blocks().filter(|_| from >= end) {
             let done = run.snapshot_space.unwrap_or_default().done_bytes / block_size;
@@ -176,7 +181,8 @@ impl Driver {
 
     /// Verifies the next blocks.
     async fn pass(&self, volume: &VolumeRecord, run: &VerifyRun) -> Result<Verified, Refusal> {
-        let (ops, (ranges, until)) = (&self.ops, self.next_blocks(volume, run).await);
+        let ops = &self.ops;
+        let (ranges, until) = self.next_blocks(volume, run).await;
         let last = ranges.last().map_or(0, BlockRange::end);
         let gone = || format!("the volume does not run on {}", ops.config.name);
         let (reply, mut ended) = tokio::sync::oneshot::channel();
@@ -199,7 +205,8 @@ impl Driver {
     }
 
     fn range(&self, volume: &VolumeRecord, finding: &FlawedRange) -> RangeView {
-        let (blocks, block_size) = (finding.blocks, u64::from(volume.geometry.block_size()));
+        let blocks = finding.blocks;
+        let block_size = u64::from(volume.geometry.block_size());
         let in_store = blocks.start.0.checked_sub(STORE_START);
         RangeView {
             offset: in_store.unwrap_or(blocks.start.0) * block_size,

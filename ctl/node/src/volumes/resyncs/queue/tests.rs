@@ -126,7 +126,9 @@ proptest! {
         resyncs in prop::collection::vec(any_resync(), 0..40), budget in 1u32..=64, room in 1u32..=64,
         seconds in prop::collection::vec(0u64..40, 1..5),
     ) {
-        let (mut queue, rooms, mut now) = (queue_of(&resyncs), BTreeMap::from([(TARGET, room)]), 0);
+        let mut queue = queue_of(&resyncs);
+        let rooms = BTreeMap::from([(TARGET, room)]);
+        let mut now = 0;
         let most = |to: bool| 16 * resyncs.iter().filter(|(target, _)| (*target == TARGET) == to).count() as u32;
         for passed in seconds {
             now += passed;

@@ -105,7 +105,9 @@ impl Model {
     fn new() -> Self {
         let rig = Rig::new(geometry(), &SLOTS);
         let book = IntentBook::new(&rig.store);
-        let (set, writes, lacking) = (BTreeMap::new(), Vec::new(), Default::default());
+        let set = BTreeMap::new();
+        let writes = Vec::new();
+        let lacking = Default::default();
         Self { rig, book, set, writes, lacking, seq: 0, now: 0, begun: 0 }
     }
 
@@ -179,7 +181,8 @@ impl Model {
         let free = self.rig.flights.is_empty()
             && self.rig.store.intent().volume.unsaved_groups().next().is_none()
             && SLOTS.iter().all(|slot| !self.rig.store.dirty(*slot).unwrap().volume.has_unsaved_sets(0));
-        let (store, before) = (&mut self.rig.store, Nanos(idle_before));
+        let store = &mut self.rig.store;
+        let before = Nanos(idle_before);
         let mut sums = Sums::new(Default::default(), before);
         self.book.clear_idle(store, &mut sums, stable.map(WriteSeq), before, keep as u64, |store, blocks| {
             SLOTS.iter().flat_map(|slot| store.save_dirty(*slot, blocks)).collect()
@@ -198,7 +201,9 @@ impl Model {
         self.rig.restart(|at| lands & (1 << (at % 8)) != 0);
         self.book = IntentBook::new(&self.rig.store);
         self.writes.clear();
-        (self.seq, self.begun, self.set) = (0, 0, BTreeMap::new());
+        self.seq = 0;
+        self.begun = 0;
+        self.set = BTreeMap::new();
         self.set.extend(self.rig.store.intent_regions().map(|r| (r.0, Seen::default())));
         self.mark_set(0);
         self.mark_set(1);
@@ -227,7 +232,8 @@ impl Model {
             Step::Joined => {
                 self.book.joined(WriteSeq(self.seq));
                 for seen in self.set.values_mut().filter(|seen| seen.outside) {
-                    (seen.outside, seen.last) = (false, seen.last.max(Some(self.seq)));
+                    seen.outside = false;
+                    seen.last = seen.last.max(Some(self.seq));
                 }
             }
             Step::Poll => {

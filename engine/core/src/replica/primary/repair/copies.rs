@@ -49,7 +49,8 @@ impl Primary {
     /// Asks each connected replica that has not been asked in its present session.
     pub(super) fn ask_for_sums(&mut self, local: &mut Local, id: JobId) {
         for node in Vec::from_iter(local.peers.keys().copied()) {
-            let (session, piece) = (self.reported_session(local, node), &mut self.repairs.job(id).piece);
+            let session = self.reported_session(local, node);
+            let piece = &mut self.repairs.job(id).piece;
             if piece.asked.get(&node).map(|(asked, _)| asked.session) == session {
                 continue;
             }
@@ -161,7 +162,8 @@ impl Primary {
     ) {
         let job = self.repairs.job(id);
         job.step = Step::Write(outcome);
-        let (blocks, content) = (job.piece.run(), job.content.expect("only content is written"));
+        let blocks = job.piece.run();
+        let content = job.content.expect("only content is written");
         if reach == Reach::Everywhere {
             self.mark_repair(local, blocks);
         }
@@ -172,7 +174,8 @@ impl Primary {
     pub(crate) fn job_has_written(&mut self, local: &mut Local, id: JobId, error: Option<ClientError>) {
         let job = self.repairs.job(id);
         let Step::Write(outcome) = job.step else { unreachable!("a job has written during {:?}", job.step) };
-        let (blocks, content) = (job.piece.run(), job.content.take());
+        let blocks = job.piece.run();
+        let content = job.content.take();
         match (outcome, error) {
             (Some(outcome), None) => local.report_mismatch(blocks, outcome),
             (Some(_), Some(_)) => {
@@ -195,7 +198,8 @@ impl Primary {
             }
         }
         local.release_payload(content);
-        (job.piece.next, job.step) = (job.piece.next + job.piece.wanted.len(), Step::Judge);
+        job.piece.next = job.piece.next + job.piece.wanted.len();
+        job.step = Step::Judge;
         if job.piece.next < job.piece.checks().len() {
             self.advance_job(local, id)
         } else {

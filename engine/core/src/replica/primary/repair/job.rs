@@ -143,7 +143,9 @@ pub(super) struct Job {
 impl Job {
     pub(super) fn new(blocks: BlockRange, cause: Cause) -> Self {
         let (waiter, lock, content, source, has_condemned, error) = Default::default();
-        let (step, piece, later) = (Step::Queued, Piece::new(blocks, OwnCopy::Unreadable), vec![blocks]);
+        let step = Step::Queued;
+        let piece = Piece::new(blocks, OwnCopy::Unreadable);
+        let later = vec![blocks];
         Self { blocks, cause, waiter, lock, step, piece, later, content, source, has_condemned, error }
     }
 
@@ -158,7 +160,8 @@ impl Job {
 
     /// Queues what is left of the piece in two halves. False for a piece of one block.
     pub(super) fn halve(&mut self) -> bool {
-        let (start, end) = (self.piece.block(self.piece.next).start.0, self.piece.blocks.end());
+        let start = self.piece.block(self.piece.next).start.0;
+        let end = self.piece.blocks.end();
         if self.piece.blocks.count > 1 {
             let middle = start.midpoint(end + 1);
             self.later.extend((middle < end).then(|| BlockRange::between(middle, end)));
@@ -180,6 +183,7 @@ impl Job {
 
     /// Notes that a block is listed as bad.
     pub(super) fn note_bad(&mut self) {
-        (self.has_condemned, self.error) = (true, Some(ClientError::Io));
+        self.has_condemned = true;
+        self.error = Some(ClientError::Io);
     }
 }

@@ -41,7 +41,8 @@ impl Primary {
                 local.discard_read(result);
                 let Some((first, last)) = failing else { return self.next_piece(local, id) };
                 let blocks = BlockRange::between(job.piece.block(first).start.0, job.piece.block(last).end());
-                let (sums, generation) = (checks[first..=last].to_vec(), local.sums.generation(blocks));
+                let sums = checks[first..=last].to_vec();
+                let generation = local.sums.generation(blocks);
                 job.piece = Piece::new(blocks, OwnCopy::Checked { sums, generation });
             }
         }
@@ -100,12 +101,14 @@ impl Primary {
     /// No replica can supply the piece. A client is told so only when the answer can be sent at once, because a replica
     /// that has the blocks may join. The lock stays meanwhile, so that no later write can mend the blocks first.
     fn give_up(&mut self, local: &mut Local, id: JobId) {
-        let (may_answer, job) = (self.may_answer(local), self.repairs.job(id));
+        let may_answer = self.may_answer(local);
+        let job = self.repairs.job(id);
         if job.waiter.is_some() {
             if !may_answer {
                 return;
             }
-            (job.later, job.error) = (Vec::new(), Some(ClientError::Io));
+            job.later = Vec::new();
+            job.error = Some(ClientError::Io);
         } else if matches!(job.piece.own, OwnCopy::Unreadable)
             && local.sums.is_in_doubt(job.piece.blocks.start.0)
         {
@@ -131,7 +134,8 @@ impl Primary {
     fn remedy(&self, local: &Local, job: &Job, n: usize) -> Poll<Option<Remedy>> {
         let block = job.piece.block(n);
         let is_in_doubt = local.sums.is_in_doubt(block.start.0);
-        let (mut heard, mut may_hear_more) = (Vec::new(), false);
+        let mut heard = Vec::new();
+        let mut may_hear_more = false;
         for &node in local.peers.keys() {
             match job.piece.asked.get(&node) {
                 Some((_, Some(answer))) => {
@@ -172,8 +176,11 @@ impl Primary {
     /// Judges the next block, which fails.
     fn judge_block(&mut self, local: &mut Local, id: JobId) -> Poll<()> {
         let job = &self.repairs.jobs[&id];
-        let (remedy, n) = (std::task::ready!(self.remedy(local, job, job.piece.next)), job.piece.next);
-        let (block, own, job) = (job.piece.block(n), job.piece.checks()[n], self.repairs.job(id));
+        let remedy = std::task::ready!(self.remedy(local, job, job.piece.next));
+        let n = job.piece.next;
+        let block = job.piece.block(n);
+        let own = job.piece.checks()[n];
+        let job = self.repairs.job(id);
         let is_in_doubt = local.sums.is_in_doubt(block.start.0);
         // With a full list of bad blocks, a block in doubt may have been bad before the crash [C7].
         let may_adopt = is_in_doubt && !local.sums.is_given_up(block);
@@ -184,7 +191,8 @@ impl Primary {
                 job.prove(local, id, None);
             }
             None if job.cause == Cause::Accepted && !may_adopt => {
-                (job.step, job.piece.wanted) = (Step::Accept, vec![own.found]);
+                job.step = Step::Accept;
+                job.piece.wanted = vec![own.found];
                 read(local, id, block, Digest::ForPeer);
             }
             None if !may_adopt => {

@@ -129,7 +129,8 @@ impl Primary {
             Flaw::Unreadable if pieces.len() == 1 => Cause::Unreadable,
             _ => Cause::Suspect,
         };
-        (op.stage, op.tries) = (Stage::Repair, op.tries + 1);
+        op.stage = Stage::Repair;
+        op.tries = op.tries + 1;
         let job =
             Job { waiter: Some(waiter), lock: op.lock.take(), later: pieces, ..Job::new(op.blocks, cause) };
         let id = self.repairs.add(local, job);
@@ -139,10 +140,11 @@ impl Primary {
     /// Asks for the exclusive lock, in place of the lock that the job has. Requests that already wait go first.
     fn lock_job(&mut self, local: &mut Local, id: JobId) {
         let job = self.repairs.job(id);
-        let (blocks, let_in) =
-            (job.blocks, job.lock.map(|lock| self.locks.release(lock)).unwrap_or_default());
+        let blocks = job.blocks;
+        let let_in = job.lock.map(|lock| self.locks.release(lock)).unwrap_or_default();
         let (lock, granted) = self.locks.acquire(blocks, true, LockOwner::Job(id));
-        (job.lock, job.step) = (Some(lock), Step::Lock);
+        job.lock = Some(lock);
+        job.step = Step::Lock;
         // A write that goes first may mend the blocks.
         if !granted && job.cause == Cause::Unreadable {
             job.cause = Cause::Suspect;
@@ -167,7 +169,8 @@ impl Primary {
     fn next_piece(&mut self, local: &mut Local, id: JobId) {
         let job = self.repairs.job(id);
         if let Some(blocks) = job.later.pop() {
-            (job.piece, job.step) = (Piece::new(blocks, OwnCopy::Unreadable), Step::Read);
+            job.piece = Piece::new(blocks, OwnCopy::Unreadable);
+            job.step = Step::Read;
             return read(local, id, blocks, Digest::Sums);
         }
         job.step = Step::Save(if job.has_condemned { local.sums.save(job.blocks) } else { None });

@@ -52,7 +52,8 @@ impl Primary {
         if !sweeps && !self.sweep.is_running() {
             return;
         }
-        let (jobs, window) = (&self.repairs.jobs, local.chunk_window());
+        let jobs = &self.repairs.jobs;
+        let window = local.chunk_window();
         self.sweep.walker.chunks.retain(|_, id| jobs.contains_key(id));
         while self.may_repair(local)
             && self.handover.is_none()

@@ -87,7 +87,8 @@ impl Primary {
         while chunks > 0 && blocks > 0 {
             let Some(range) = self.next_range(local, node) else { return };
             self.begin_chunk(local, node, range);
-            (chunks, blocks) = (chunks - 1, blocks.saturating_sub(range.count));
+            chunks = chunks - 1;
+            blocks = blocks.saturating_sub(range.count);
         }
     }
 
@@ -179,7 +180,8 @@ impl Primary {
     /// Handles a chunk of which some blocks fail their checksum. They are healed first. If some still fail, the chunk
     /// shrinks to its leading good blocks, or to its leading bad blocks, for which the target gets only the sums [C9].
     pub(crate) fn chunk_fails(&mut self, local: &mut Local, node: NodeId, id: ChunkId, checks: &[BlockSums]) {
-        let (may_heal, drains) = (self.may_repair(local), !self.handover.is_none());
+        let may_heal = self.may_repair(local);
+        let drains = !self.handover.is_none();
         let Some(target) = self.targets.get_mut(&node) else { return };
         let Some(chunk) = target.walker.chunks.get_mut(&id) else { return };
         let blocks = chunk.blocks;
@@ -191,7 +193,9 @@ impl Primary {
             blocks.iter().zip(checks).take_while(is_bad).map(|(_, check)| check.stored).collect();
         if chunk.heals > 0 && good + sums.len() > 0 {
             let blocks = BlockRange { start: blocks.start, count: (good + sums.len()) as u64 };
-            (chunk.range, chunk.blocks, chunk.left) = (blocks, blocks, 1);
+            chunk.range = blocks;
+            chunk.blocks = blocks;
+            chunk.left = 1;
             target.cursor = target.cursor.min(blocks.end());
             if good > 0 {
                 return chunk.read(local, node, id);
@@ -209,7 +213,8 @@ impl Primary {
         }
         // A handover waits for heals, and only the requests that compare with a member wait for chunks.
         if !may_heal || drains && !target.member {
-            (target.paused_until, target.cursor) = (local.now.after(TICK), blocks.start.0);
+            target.paused_until = local.now.after(TICK);
+            target.cursor = blocks.start.0;
             return self.end_chunk(local, node, id);
         }
         // The heal queues behind the chunk's lock, and the chunk's new lock behind the heal.
@@ -218,7 +223,9 @@ impl Primary {
         let (lock, granted) = lock_chunk(&mut self.locks, range, LockOwner::Chunk(node, id));
         debug_assert!(!granted, "a chunk overtakes its heal");
         let chunk = self.chunk(node, id).expect("beginning a heal ends no chunk");
-        (chunk.granted, chunk.wanted, chunk.heals) = (false, None, chunk.heals + 1);
+        chunk.granted = false;
+        chunk.wanted = None;
+        chunk.heals = chunk.heals + 1;
         let old = std::mem::replace(&mut chunk.lock, lock);
         for owner in self.locks.release(old) {
             self.range_granted(local, owner);
@@ -280,12 +287,14 @@ impl Primary {
             return self.end_chunk(local, node, id);
         }
         let blocks = target.walker.chunks[&id].blocks;
-        (target.paused_until, target.unreadable) = (until, Some(blocks));
+        target.paused_until = until;
+        target.unreadable = Some(blocks);
         if blocks.count > 1 {
             // The next round copies these blocks singly, so that the readable ones get through.
             target.one_by_one = blocks;
         }
-        let (first, last) = (blocks.start.0, blocks.end() - 1);
+        let first = blocks.start.0;
+        let last = blocks.end() - 1;
         let reason =
             format!("its resync waits: blocks {first} to {last} can't be read at the source ({kind})");
         local.event(Event::Refused { node, reason });
@@ -306,7 +315,8 @@ impl Primary {
         msg: impl FnOnce(u64) -> PeerMsg,
     ) {
         let Some(session) = self.reported_session(local, node) else { return };
-        let (request, asked) = (local.request_id(), local.now);
+        let request = local.request_id();
+        let asked = local.now;
         let msg = msg(request);
         if let Some(target) = self.targets.get_mut(&node) {
             let compare = matches!(msg, PeerMsg::Compare { .. });

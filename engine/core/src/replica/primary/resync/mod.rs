@@ -256,10 +256,12 @@ pub(crate) fn judge(
 impl ResyncTarget {
     /// Reports unreadable blocks that keep a running resync from finishing.
     pub(crate) fn obstacle(&self, local: &Local) -> Option<ResyncWait> {
-        let (blocks, bitmap) = (self.unreadable?, local.store.dirty(self.slot)?);
+        let blocks = self.unreadable?;
+        let bitmap = local.store.dirty(self.slot)?;
         let block = bitmap.next_set(blocks.start.0).filter(|block| *block < blocks.end())?;
         let size = u64::from(local.geometry.block_size());
-        let (len, offset) = ((blocks.end() - block) * size, block * size);
+        let len = (blocks.end() - block) * size;
+        let offset = block * size;
         let reason = format!(
             "the primary cannot read {len} bytes at offset {offset} of the volume; a client's write there mends them"
         );
@@ -309,7 +311,8 @@ impl Primary {
     /// The session and the scope of a resync of `node` that needs nothing but a turn to begin.
     fn due_resync(&self, local: &Local, node: NodeId) -> Option<(SessionId, ResyncScope)> {
         let session = self.reported_session(local, node).filter(|_| self.may_resync(local, node))?;
-        let (config, peer) = (local.config.as_ref().expect("a primary has a config"), &local.peers[&node]);
+        let config = local.config.as_ref().expect("a primary has a config");
+        let peer = &local.peers[&node];
         let report = peer.report.filter(|_| peer.refused.is_none() && local.may_be_resynced(node))?;
         // Only the first primary, in its first incarnation, knows that no other source has copied to the replica. If
         // that primary was reopened, it has forgotten even its own resyncs of the replica.
@@ -320,11 +323,13 @@ impl Primary {
 
     fn begin_resync(&mut self, local: &mut Local, node: NodeId) {
         let Some((session, verdict)) = self.due_resync(local, node) else { return };
-        let (config, peer) = (local.config.as_ref().expect("a primary has a config"), &local.peers[&node]);
+        let config = local.config.as_ref().expect("a primary has a config");
+        let peer = &local.peers[&node];
         let report = peer.report.expect("a resync is due only after a report");
         let resumed = is_resumed(&report, local.me, config, peer.copied_to);
         let must_wait = local.turn(node) == 0 && !local.lacks_nothing(node, &verdict);
-        let (epoch, reign) = (config.epoch, config.reign);
+        let epoch = config.epoch;
+        let reign = config.reign;
         let (everything, foreign, reason) = match verdict {
             ResyncScope::Known { foreign, reason } => (false, foreign, reason),
             ResyncScope::Everything { foreign, reason } => (true, foreign, reason),
@@ -367,7 +372,8 @@ impl Primary {
             "a second resync of {node} would leak the locks of the first"
         );
         let peer = &local.peers[&node];
-        let (slot, theirs) = (peer.slot, peer.intents.clone());
+        let slot = peer.slot;
+        let theirs = peer.intents.clone();
         let incarnation = peer.session.expect("a target has a session").incarnation;
         let geometry = local.geometry;
         let goes_on = member && self.serving();
@@ -453,7 +459,8 @@ impl Primary {
     pub(super) fn send_live(&mut self, local: &mut Local, seq: WriteSeq, node: NodeId) {
         let block_size = u64::from(local.geometry.block_size());
         let room_max = u64::from(local.settings().resync_window_bytes) * LIVE_WINDOWS_MAX;
-        let (now, waited_for) = (local.now, self.acks.contains_key(&node));
+        let now = local.now;
+        let waited_for = self.acks.contains_key(&node);
         let target = self.targets.get_mut(&node).expect("a replica in resync is a target");
         let blocks = self.parts[&seq].blocks;
         let bytes = blocks.count * block_size;
@@ -713,7 +720,8 @@ impl Primary {
     /// Stops stuck resyncs, adjusts the latency budget's limit, and measures the speed of each resync once a second.
     pub(crate) fn tick_resync(&mut self, local: &mut Local) {
         self.end_stuck_targets(local);
-        let (now, window) = (local.now, local.chunk_window());
+        let now = local.now;
+        let window = local.chunk_window();
         if self.has_budgeted_work() {
             let is_busy = self.has_requests();
             self.budget.tick(now, window, is_busy);

@@ -81,7 +81,8 @@ impl Primary {
     /// Abandons each chunk whose deadline has passed, and removes each joiner whose deadline has passed from the ack
     /// set.
     pub(super) fn enforce_stall_limit(&mut self, local: &mut Local) {
-        let (now, budget) = (local.now, local.settings().resync_latency_budget);
+        let now = local.now;
+        let budget = local.settings().resync_latency_budget;
         if self.stall_deadline.is_none_or(|at| now < at) {
             return;
         }
@@ -107,7 +108,8 @@ impl Primary {
             target.requests.iter().filter(|(_, r)| r.chunk == id).map(|(request, r)| (*request, r.asked));
         target.owed.extend(asked);
         if let Some(chunk) = target.walker.chunks.get(&id).filter(|c| c.range.count > 1) {
-            (target.one_by_one, target.cursor) = (chunk.range, chunk.range.start.0);
+            target.one_by_one = chunk.range;
+            target.cursor = chunk.range.start.0;
         }
         self.end_chunk(local, node, id);
     }

@@ -126,7 +126,8 @@ impl Primary {
         let surveyed = ranges.first().map_or(0, |first| first.start.0);
         let has_checksums = local.settings().checksums;
         let policy = Policy { me: local.me.node, mode, replicas: members.len() + 1, has_checksums };
-        let (left, walker) = (Ranges::new(ranges), Walker::new(self.verify_pace));
+        let left = Ranges::new(ranges);
+        let walker = Walker::new(self.verify_pace);
         self.pass = Some(Pass {
             policy,
             members,
@@ -196,10 +197,13 @@ impl Primary {
 
     /// Begins the next piece, if the resync window and the latency budget allow it.
     fn begin_piece(&mut self, local: &mut Local) -> Option<ChunkId> {
-        let (now, window, id) = (local.now, local.chunk_window(), ChunkId(local.request_id()));
+        let now = local.now;
+        let window = local.chunk_window();
+        let id = ChunkId(local.request_id());
         let pass = self.pass.as_mut().filter(|pass| pass.wants_more(now) && pass.survey.is_none())?;
         if let Some(blocks) = pass.gap() {
-            (pass.survey, pass.begun) = (Some((id, blocks)), pass.begun.or(Some(now)));
+            pass.survey = Some((id, blocks));
+            pass.begun = pass.begun.or(Some(now));
             let op = DiskOp::Extents { blocks, max: EXTENTS_MAX };
             local.put_disk(op, DiskPurpose::Primary(PrimaryIo::Piece(id)), None);
             return None;
@@ -255,7 +259,9 @@ impl Primary {
     }
 
     fn begin_step(&mut self, local: &mut Local, id: ChunkId, step: VerifyStep) {
-        let (mut lock, mut granted, mut flush) = (None, false, None);
+        let mut lock = None;
+        let mut granted = false;
+        let mut flush = None;
         if let VerifyStep::Copy { blocks, .. } | VerifyStep::Take(blocks, _) = step {
             self.mark_repair(local, blocks);
         }
@@ -264,7 +270,8 @@ impl Primary {
             | VerifyStep::Vote(blocks)
             | VerifyStep::Copy { blocks, .. } => {
                 let (held, at_once) = lock_chunk(&mut self.locks, blocks, LockOwner::Piece(id));
-                (lock, granted) = (Some(held), at_once);
+                lock = Some(held);
+                granted = at_once;
             }
             VerifyStep::Mend(blocks) => self.repair_from_member(local, blocks, Cause::Suspect),
             VerifyStep::Heal(blocks) => _ = self.repair(local, blocks, Cause::Suspect),
@@ -316,7 +323,8 @@ impl Primary {
         }
         let me = local.me.node;
         let Some(doing) = self.doing(id) else { return local.discard_read(result) };
-        let (step, lock) = (doing.step, doing.lock.take());
+        let step = doing.step;
+        let lock = doing.lock.take();
         debug_assert!(lock.is_some(), "blocks to verify were read without their range lock");
         match result {
             Ok(DiskResult::Read { payload, all_zero, mut hashes }) => {

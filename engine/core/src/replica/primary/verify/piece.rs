@@ -199,7 +199,8 @@ impl Piece {
     /// Queues the steps that repair the flaws found, if the policy allows any. A block in which a quorum of members
     /// differs gets a vote instead of a copy. A block that is corrupt on the primary is healed before it is copied.
     pub(super) fn plan_repair(&mut self, policy: Policy) {
-        let (me, mut against) = (policy.me, BTreeMap::<u64, usize>::new());
+        let me = policy.me;
+        let mut against = BTreeMap::<u64, usize>::new();
         for ((_, block), _) in self.flaws.iter().filter(|(_, flaw)| **flaw == Flaw::Differs) {
             *against.entry(*block).or_default() += 1;
         }
