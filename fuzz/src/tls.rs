@@ -62,7 +62,9 @@ fn feed(server: &mut Handshake, bytes: &[u8], out: &mut Vec<u8>) -> Result<usize
     let mut input = Input::new(bytes);
     let mut wants = server.advance(&[], out)?;
     let mut taken = 0;
-    while let Some(part) = input.exactly(wants).filter(|_| wants > 0) {
+    while let Some(part) = input.exactly(wants)
+        && wants > 0
+    {
         taken += wants;
         assert!(
             wants <= RECORD_LEN_MAX && taken <= HANDSHAKE_LEN_MAX + 5,

@@ -718,9 +718,12 @@ fn on_nodes(data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) {
 /// Appends one entry of a list: a name, and details. A name that is too long for the protocol is left out, because no
 /// client could ask for it.
 fn put_server(out: &mut Vec<u8>, option: u32, name: &str, details: &[u8]) {
-    let Some(len) = u32::try_from(name.len()).ok().filter(|_| name.len() <= proto::STRING_BYTES_MAX) else {
+    let Some(len) = u32::try_from(name.len()).ok() else {
         return;
     };
+    if name.len() > proto::STRING_BYTES_MAX {
+        return;
+    }
     put_reply(out, option, proto::NBD_REP_SERVER, &[&len.to_be_bytes(), name.as_bytes(), details].concat());
 }
 
@@ -739,11 +742,15 @@ fn put_infos(out: &mut Vec<u8>, option: u32, info: &ExportInfo, replies: Replies
         let body = [&proto::NBD_INFO_DESCRIPTION.to_be_bytes(), info.description().as_bytes()].concat();
         put_reply(out, option, proto::NBD_REP_INFO, &body);
     }
-    if let Some(lineage) = info.lineage.filter(|_| wants(proto::NBD_INFO_BLKREPL_LINEAGE)) {
+    if let Some(lineage) = info.lineage
+        && wants(proto::NBD_INFO_BLKREPL_LINEAGE)
+    {
         let body = [&proto::NBD_INFO_BLKREPL_LINEAGE.to_be_bytes()[..], &lineage.to_be_bytes()].concat();
         put_reply(out, option, proto::NBD_REP_INFO, &body);
     }
-    if let Some(tenure) = info.grant.tenure.filter(|_| wants(proto::NBD_INFO_BLKREPL_TENURE)) {
+    if let Some(tenure) = info.grant.tenure
+        && wants(proto::NBD_INFO_BLKREPL_TENURE)
+    {
         let body = [&proto::NBD_INFO_BLKREPL_TENURE.to_be_bytes()[..], &tenure.to_be_bytes()].concat();
         put_reply(out, option, proto::NBD_REP_INFO, &body);
     }

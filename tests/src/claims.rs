@@ -41,8 +41,10 @@ pub fn number(kind: &str, range: Range<u32>, is_usable: impl Fn(u32) -> bool) ->
     let next = |_| {
         range.start + start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % (range.end - range.start)
     };
-    let take =
-        |number: u32| Some((number, Claim::take(&format!("{kind}/{number}")).filter(|_| is_usable(number))?));
+    let take = |number: u32| {
+        let claim = Claim::take(&format!("{kind}/{number}"))?;
+        is_usable(number).then_some((number, claim))
+    };
     let (number, claim) =
         range.clone().map(next).find_map(take).with_context(|| format!("no {kind} of {range:?} is free"))?;
     std::mem::forget(claim);

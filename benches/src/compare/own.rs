@@ -87,7 +87,7 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
     let pid = server.pid();
     procs.insert(0, server);
     let subject = Subject::ready(name, address.uri(""), procs)?;
-    Ok(Subject { primary: Some(pid).filter(|_| name == "floor"), ..subject })
+    Ok(Subject { primary: (name == "floor").then_some(pid), ..subject })
 }
 
 /// Makes the directory of one cluster.
@@ -215,10 +215,12 @@ fn subjects(
     let process = cluster.process(PRIMARY)?;
     for name in wanted.iter().copied() {
         let mut uri = NbdUri { export: name.to_owned(), ..uri.clone() };
-        if let Some(folder) = folder.filter(|_| name == TLS_NAMES[1]) {
+        if let Some(folder) = folder
+            && name == TLS_NAMES[1]
+        {
             uri = uri.with_tls(folder);
         }
-        let primary = Some(process).filter(|_| [BLKREPL_NAMES[0], BEFORE_NAME].contains(&name));
+        let primary = [BLKREPL_NAMES[0], BEFORE_NAME].contains(&name).then_some(process);
         started.push(Subject { pids: pids.clone(), primary, ..Subject::ready(name, uri, Vec::new())? });
     }
     started.first_mut().ok_or_else(|| anyhow!("no volume is wanted"))?.cluster = Some(cluster);

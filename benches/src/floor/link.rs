@@ -230,7 +230,9 @@ impl Outgoing {
 
     /// Appends up to `room` bytes that have not left to `record`, and counts them as left.
     fn take(&mut self, mut room: usize, record: &mut Vec<u8>) {
-        while let Some(piece) = self.pieces.get(self.at).filter(|_| room > 0) {
+        while let Some(piece) = self.pieces.get(self.at)
+            && room > 0
+        {
             let whole = match *piece {
                 Piece::Head { start, len } => &self.heads[start..start + len],
                 // SAFETY: the memory stays as it is until it has left, see `push_payload`.

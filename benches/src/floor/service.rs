@@ -223,7 +223,9 @@ impl Service {
         }
         let missing = link.landing.map_or(0, |landing| landing.len - landing.got);
         let plain = link.records.is_none();
-        if let Some(landing) = link.landing.filter(|_| plain && missing >= LANDING_MIN)
+        if let Some(landing) = link.landing
+            && plain
+            && missing >= LANDING_MIN
             && let Some(op) = self.ops[landing.op as usize]
         {
             link.receiving = Receiving::Landing;
@@ -298,7 +300,9 @@ impl Service {
             if let Some(mut landing) = link.landing {
                 let staged = &link.stage[link.stage_at..link.stage_end];
                 let taken = staged.len().min(landing.len - landing.got);
-                if let Some(op) = self.ops[landing.op as usize].filter(|_| taken > 0) {
+                if let Some(op) = self.ops[landing.op as usize]
+                    && taken > 0
+                {
                     self.arena.fill(op.buffer, landing.got, &staged[..taken]);
                 }
                 link.stage_at += taken;

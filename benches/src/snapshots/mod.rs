@@ -77,5 +77,8 @@ pub fn run(options: &Options) -> Result<()> {
     }
     let data = bed.cluster.node(&bed.primary)?.data;
     bed.cluster.stop()?;
-    data.filter(|_| options.rounds > 0).map_or(Ok(()), |data| rates::measure_qcow2(&data, options))
+    match data {
+        Some(data) if options.rounds > 0 => rates::measure_qcow2(&data, options),
+        _ => Ok(()),
+    }
 }

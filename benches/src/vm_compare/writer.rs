@@ -113,7 +113,7 @@ impl Writer {
                     self.acked.push(Acked { from: before, until });
                     self.last[usize::try_from(block).unwrap_or_default()] = number;
                     before = until;
-                    number = number + 1;
+                    number += 1;
                 }
                 Err(error) => {
                     self.errors += 1;

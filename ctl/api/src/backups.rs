@@ -164,7 +164,7 @@ impl TargetStatus {
         let Target { holding, failed, interval_s, .. } = target;
         let dated = |time| DatedBackup { place: place.clone(), time, age_s: now.saturating_sub(time) };
         let last = holding.times.last().copied();
-        let failed = failed.filter(|_| !is_suspended);
+        let failed = if is_suspended { None } else { failed };
         // A backup takes time, and timers are not exact, so it may be late by half the interval.
         let is_late = |(last, interval): (u64, u64)| {
             let lateness = (interval / 2).max(if plan.is_some() { LATENESS_MIN } else { 0 });

@@ -163,8 +163,8 @@ fn fits(pattern: &str, name: &str) -> bool {
                 star = Some((p, n));
             }
             (Some(wanted), _) if *wanted == b'?' || wanted == next => {
-                p = p + 1;
-                n = n + 1;
+                p += 1;
+                n += 1;
             }
             (_, Some((after, taken))) => {
                 p = after;

@@ -69,13 +69,13 @@ impl IntentView {
             });
             Some((state.volumes.get(id)?.name.clone(), sites.collect()))
         });
-        let limits = state.volumes.values().filter(|_| state.level >= blkrepl_cluster::Level::STORE_2);
-        let limits = limits.filter_map(|volume| {
+        let has_limits = state.level >= blkrepl_cluster::Level::STORE_2;
+        let limits = state.volumes.values().filter_map(|volume| {
             let space = volume.geometry.store_size();
             Some((volume.name.clone(), limit_to_tell(volume.store_limit, space)?))
         });
         Self {
-            snapshot_limit: limits.collect(),
+            snapshot_limit: if has_limits { limits.collect() } else { BTreeMap::new() },
             pools,
             pool_limits: state.pools.limits.clone(),
             places: places.collect(),

@@ -289,7 +289,9 @@ impl MirrorView {
         } else if let Some(change) = &self.change {
             let see = format!("see `blkrepl mirror show {}`", self.name);
             Some((RefusalKind::NotInSync, format!("a change of its volumes has not ended ({change}); {see}")))
-        } else if let Some(why) = self.trouble.as_ref().filter(|_| self.is_failing()) {
+        } else if let Some(why) = self.trouble.as_ref()
+            && self.is_failing()
+        {
             Some((RefusalKind::NotInSync, format!("its passes fail: {why}")))
         } else if self.link.node.is_none() {
             Some((RefusalKind::Unreachable, format!("the link is {}", self.link_words())))

@@ -69,8 +69,8 @@ pub fn is_due(settings: &PlanSettings, last: Option<u64>, now: u64) -> bool {
 impl PlanSpec {
     /// What the cluster state says of a plan.
     pub fn of(state: &ClusterState, plan: &BackupPlan) -> Self {
-        let ids = plan.volumes.iter().filter(|_| plan.service.is_none());
-        let volumes = ids.filter_map(|id| Some(state.volumes.get(id)?.name.clone())).collect();
+        let names = plan.volumes.iter().filter_map(|id| Some(state.volumes.get(id)?.name.clone()));
+        let volumes = if plan.service.is_none() { names.collect() } else { Default::default() };
         Self {
             service: plan.service.clone(),
             volumes,

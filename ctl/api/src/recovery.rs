@@ -112,8 +112,11 @@ impl Recovery {
 
     fn of(status: &StatusView, kind: &'static str, name: &str, volumes: &[&VolumeView]) -> Self {
         let mut points = snapshots(volumes);
-        for RestorePoint { command, .. } in points.iter_mut().filter(|_| kind == "service") {
-            *command = format!("blkrepl service stop {name} && {command} && blkrepl service start {name}");
+        if kind == "service" {
+            for RestorePoint { command, .. } in points.iter_mut() {
+                *command =
+                    format!("blkrepl service stop {name} && {command} && blkrepl service start {name}");
+            }
         }
         points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target)));
         points.extend(mirrored(status, volumes));
@@ -221,10 +224,8 @@ fn node_dies(status: &StatusView, service: Option<&str>, volumes: &[&VolumeView]
     else {
         return answer(Severity::Warn, "not known", "not known, because it is not served now".into());
     };
-    if let Some((volume, only)) = volumes
-        .iter()
-        .find_map(|it| it.in_sync.first().filter(|_| it.in_sync.len() == 1).map(|only| (it, only)))
-    {
+    if let Some(volume) = volumes.iter().find(|it| it.in_sync.len() == 1) {
+        let only = &volume.in_sync[0];
         return answer(
             Severity::Bad,
             &format!("lost with {only}"),
@@ -283,9 +284,11 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
         name: target.place.clone(),
         time,
         age_s: now.saturating_sub(time),
-        proven_age_s: proven
-            .filter(|_| time == last.time && target.runs.failed.is_none())
-            .map(|proven| now.saturating_sub(proven)),
+        proven_age_s: if time == last.time && target.runs.failed.is_none() {
+            proven.map(|proven| now.saturating_sub(proven))
+        } else {
+            None
+        },
         is_elsewhere: !target.holding.is_local,
         is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
         command: format!(

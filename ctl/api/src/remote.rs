@@ -46,7 +46,10 @@ impl<'a> Folder<'a> {
         if is_folder(&admin) {
             return Some(Self { dir: admin, node: None });
         }
-        let dir = admin.parent().filter(is_folder).filter(|_| !admin.exists())?;
+        if admin.exists() {
+            return None;
+        }
+        let dir = admin.parent().filter(is_folder)?;
         Some(Self { dir, node: Some(admin.file_name()?.to_str()?) })
     }
 

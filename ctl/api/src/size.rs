@@ -120,7 +120,8 @@ pub fn parse_rate(text: &str) -> Result<u64, Refusal> {
     }
     let amount = lower.strip_suffix("/s").or(lower.strip_suffix("ps")).unwrap_or(&lower);
     let is_bits = ["Kb", "Mb", "Gb", "bps"].iter().any(|unit| text.contains(unit));
-    match amount.strip_suffix("bit").or(amount.strip_suffix('b').filter(|_| is_bits)) {
+    let bits = if is_bits { amount.strip_suffix('b') } else { None };
+    match amount.strip_suffix("bit").or(bits) {
         _ if matches!(amount, "none" | "off" | "0") => Ok(0),
         Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
         None => parse_size(amount),
@@ -249,7 +250,7 @@ mod tests {
             thousandths in proptest::option::of(0u64..1000), zeroes in "[0]{0,2}", gap in " {0,2}",
         ) {
             let number = any >> bits;
-            let thousandths = thousandths.filter(|_| bytes > 1);
+            let thousandths = if bytes > 1 { thousandths } else { None };
             let fraction = thousandths.map(|t| format!(".{t:03}")).unwrap_or_default();
             let exact = u128::from(number) * 1000 + u128::from(thousandths.unwrap_or(0));
             let exact = (exact * u128::from(bytes)).div_ceil(1000);

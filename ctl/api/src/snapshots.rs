@@ -111,7 +111,7 @@ impl SnapshotsView {
         }
         let all_known = self.unknown.is_empty();
         for point in self.volumes.iter_mut().flat_map(|volume| &mut volume.points) {
-            let found = groups.get(&point.id).filter(|_| is_grouped(point));
+            let found = if is_grouped(point) { groups.get(&point.id) } else { None };
             let found = found.filter(|found| all_known || found.len() >= usize::from(point.group));
             point.group_volumes = found.cloned().unwrap_or_default();
         }

@@ -86,7 +86,7 @@ fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) ->
     let whole = |time: Duration| {
         let time = time.as_nanos();
         let unit = unit.as_nanos();
-        u64::try_from(time / unit).ok().filter(|_| time % unit == 0)
+        if time % unit == 0 { u64::try_from(time / unit).ok() } else { None }
     };
     // A range without a real end is that of a timeout or an interval, which the cluster limits.
     let end = u32::try_from(*range.end()).ok().filter(|end| *end < u32::MAX);

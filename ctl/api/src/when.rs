@@ -43,7 +43,7 @@ impl FromStr for Until {
 /// The second that a text such as [`shown`] names; `None` for a whole minute or day, or an age.
 pub fn second(text: &str) -> Option<u64> {
     let clock = split_zone(&text.trim().to_ascii_lowercase())?.0.matches([':', '-']).count();
-    parse(text, now()).filter(|_| clock == 4)
+    if clock == 4 { parse(text, now()) } else { None }
 }
 
 /// Reads a time of day such as `02:00` or `2:00 +01:00`, as the seconds since midnight UTC.
@@ -95,7 +95,10 @@ fn split_zone(text: &str) -> Option<(&str, i64)> {
     let is_sign = |at: &usize| text[*at..].starts_with('+') || text[..*at].contains([':', ' ']);
     let Some(at) = text.rfind(['+', '-']).filter(is_sign) else { return Some((text, 0)) };
     let digits = &text[at + 1..];
-    let parts = digits.split_once(':').or_else(|| digits.split_at_checked(2).filter(|_| digits.len() == 4));
+    let parts = match digits.split_once(':') {
+        None if digits.len() == 4 => digits.split_at_checked(2),
+        parts => parts,
+    };
     let (hours, minutes) = parts.unwrap_or((digits, "0"));
     let offset = number(hours, 14)? * 3600 + number(minutes, 59)? * 60;
     Some((without_utc(text[..at].trim_end()), if text[at..].starts_with('-') { -offset } else { offset }))

@@ -80,33 +80,35 @@ impl Plan {
         let mut why = wish.is_full.then_some(Obstacle::Wished);
         let is_alike =
             |old: &&Image| old.kept && (old.volume_id == image.volume_id || old.volume == image.volume);
-        for previous in manifest.images.iter().rev().filter(is_alike).filter(|_| !wish.is_full) {
-            let obstacle = if previous.volume_id != image.volume_id {
-                Obstacle::OtherVolume(previous.time)
-            } else if !has_bookmark(previous.id) {
-                Obstacle::NoBookmark(previous.time)
-            } else if previous.size > image.size {
-                Obstacle::WasLarger(previous.time, previous.size)
-            } else {
-                let chain = manifest.chain(previous);
-                let base = &chain[..=place_of_base(&chain, &image, &has_bookmark)];
-                // A timer that fires a little earlier than last time still counts.
-                let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
-                if base.len() >= CHAIN_MAX || wish.full_every_s.is_some_and(|every| age >= every) {
-                    let is_long = base.len() >= CHAIN_MAX;
-                    why = Some(if is_long {
-                        Obstacle::LongChain(base.len())
-                    } else {
-                        Obstacle::OldChain(chain[0].time)
-                    });
-                    break;
-                }
-                match judged(open(directory, base))? {
-                    Ok(below) => return Ok(Self::on(image, below, why)),
-                    Err(damage) => Obstacle::Damaged(previous.time, damage),
-                }
-            };
-            why.get_or_insert(obstacle);
+        if !wish.is_full {
+            for previous in manifest.images.iter().rev().filter(is_alike) {
+                let obstacle = if previous.volume_id != image.volume_id {
+                    Obstacle::OtherVolume(previous.time)
+                } else if !has_bookmark(previous.id) {
+                    Obstacle::NoBookmark(previous.time)
+                } else if previous.size > image.size {
+                    Obstacle::WasLarger(previous.time, previous.size)
+                } else {
+                    let chain = manifest.chain(previous);
+                    let base = &chain[..=place_of_base(&chain, &image, &has_bookmark)];
+                    // A timer that fires a little earlier than last time still counts.
+                    let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
+                    if base.len() >= CHAIN_MAX || wish.full_every_s.is_some_and(|every| age >= every) {
+                        let is_long = base.len() >= CHAIN_MAX;
+                        why = Some(if is_long {
+                            Obstacle::LongChain(base.len())
+                        } else {
+                            Obstacle::OldChain(chain[0].time)
+                        });
+                        break;
+                    }
+                    match judged(open(directory, base))? {
+                        Ok(below) => return Ok(Self::on(image, below, why)),
+                        Err(damage) => Obstacle::Damaged(previous.time, damage),
+                    }
+                };
+                why.get_or_insert(obstacle);
+            }
         }
         Ok(Self::on(image, Vec::new(), why.or(Some(Obstacle::IsFirst))))
     }
@@ -153,7 +155,9 @@ fn open(directory: &mut Directory, chain: &[&Image]) -> Result<Vec<(Image, Sums)
             bail!(Damage(mark.sentence(image)));
         }
     }
-    if let Some(top) = chain.last().filter(|_| chain.iter().any(|image| image.file_hash.is_none())) {
+    if let Some(top) = chain.last()
+        && chain.iter().any(|image| image.file_hash.is_none())
+    {
         adopt(directory, top)?;
     }
     let open = |image: &&Image| match judged(directory.sums(image))? {

@@ -58,7 +58,8 @@ pub(crate) fn adopt(directory: &mut Directory, top: &Image) -> Result<()> {
     for image in directory.manifest().chain(top) {
         checker.add(image)?;
         let Verdict { loss, damage, .. } = &checker.verdicts[&*image.file];
-        if let Some(why) = damage.as_ref().or(loss.as_ref().filter(|_| image.kept).map(|loss| &loss.why)) {
+        let kept_loss = if image.kept { loss.as_ref().map(|loss| &loss.why) } else { None };
+        if let Some(why) = damage.as_ref().or(kept_loss) {
             directory.mark(image, Some(if loss.is_some() { Mark::Damaged } else { Mark::Changed }))?;
             return Err(Damage(why.clone()).into());
         }

@@ -434,8 +434,10 @@ impl Directory {
         while let Some(old) = self.mark_of(image).filter(|old| Some(*old) != mark) {
             self.remove_file(&old.file(image))?;
         }
-        mark.filter(|_| self.mark_of(image).is_none())
-            .map_or(Ok(()), |mark| self.create(&mark.file(image)).map(drop))
+        match mark {
+            Some(mark) if self.mark_of(image).is_none() => self.create(&mark.file(image)).map(drop),
+            _ => Ok(()),
+        }
     }
 
     fn shown(&self, name: &str) -> String {

@@ -67,7 +67,7 @@ impl<'d> Survey<'d> {
             times: whole[whole.len().saturating_sub(TIMES_MAX)..].iter().map(|image| image.time).collect(),
             count: whole.len(),
             oldest: whole.iter().map(|image| image.time).min(),
-            proven: written.max(self.checked).filter(|_| !whole.is_empty()),
+            proven: if whole.is_empty() { None } else { written.max(self.checked) },
             damage: lost.or_else(changed),
             has_vanished: false,
             directory: Some(manifest.id.clone()),

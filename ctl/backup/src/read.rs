@@ -158,7 +158,9 @@ impl<'d> ImageReader<'d> {
         for ((file, sums), ranges) in self.files.iter().zip(&self.data) {
             scan(self.directory, (&file.file, file), ranges.iter().cloned(), |piece, data| {
                 let wrong = compare(&piece, data.as_deref(), sums.as_ref(), &mut hash)?;
-                if let Some(first) = wrong.first().filter(|_| why.is_none()) {
+                if let Some(first) = wrong.first()
+                    && why.is_none()
+                {
                     let text = why.insert(wrong_content(self.directory, file)?);
                     self.note_damage(file);
                     if !despite_damage {

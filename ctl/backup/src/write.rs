@@ -133,14 +133,17 @@ fn choose_cluster(image: &Image, source: &mut dyn Source) -> Result<u64> {
     }
     let mut counts = CLUSTERS.map(|cluster| (cluster, Touched::default(), Touched::default()));
     source.outline(&mut |range, is_zero| {
-        for (cluster, data, tables) in counts.iter_mut().filter(|_| !is_zero || image.base.is_some()) {
-            touch(tables, &range, qemu::table_span(*cluster));
-            // A cluster that is only partly zeroed is stored.
-            let edges = [range.start, range.end].into_iter().filter(|edge| is_zero && edge % *cluster != 0);
-            edges
-                .map(|edge| edge..edge + 1)
-                .chain((!is_zero).then(|| range.clone()))
-                .for_each(|part| touch(data, &part, *cluster));
+        if !is_zero || image.base.is_some() {
+            for (cluster, data, tables) in counts.iter_mut() {
+                touch(tables, &range, qemu::table_span(*cluster));
+                // A cluster that is only partly zeroed is stored.
+                let edges =
+                    [range.start, range.end].into_iter().filter(|edge| is_zero && edge % *cluster != 0);
+                edges
+                    .map(|edge| edge..edge + 1)
+                    .chain((!is_zero).then(|| range.clone()))
+                    .for_each(|part| touch(data, &part, *cluster));
+            }
         }
     })?;
     let length = |(cluster, data, tables): &(u64, Touched, Touched)| {

@@ -99,12 +99,14 @@ fn here() -> Result<Here> {
 
 fn run(command: Command) -> Result<()> {
     // The first process of a container ignores a signal that it does not handle.
-    for signal in [SIGTERM, SIGINT].into_iter().filter(|_| !matches!(command, Command::Agent { .. })) {
-        signal_hook::flag::register_conditional_shutdown(
-            signal,
-            i32::from(matches!(command, Command::Choose { .. })),
-            Arc::new(true.into()),
-        )?;
+    if !matches!(command, Command::Agent { .. }) {
+        for signal in [SIGTERM, SIGINT].into_iter() {
+            signal_hook::flag::register_conditional_shutdown(
+                signal,
+                i32::from(matches!(command, Command::Choose { .. })),
+                Arc::new(true.into()),
+            )?;
+        }
     }
     let local = Storage::new(ADMIN_SOCKET_DEFAULT);
     match command {

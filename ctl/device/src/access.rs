@@ -152,9 +152,10 @@ impl NbdAccess {
     ) -> Result<Option<(Identity, WithoutTls)>, NbdError> {
         Ok(match self.0.folder {
             Folder::Given(_) => self.identity()?.map(|identity| (identity, WithoutTls::Fail)),
-            Folder::Own(_, without) if !is_local => {
-                self.identity()?.filter(|_| is_possible()).map(|identity| (identity, without))
-            }
+            Folder::Own(_, without) if !is_local => match self.identity()? {
+                Some(identity) if is_possible() => Some((identity, without)),
+                _ => None,
+            },
             Folder::Own(..) | Folder::None => None,
         })
     }

@@ -220,7 +220,8 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
                 },
                 (None, Err(refusals)) => self.outlived(&refusals).unwrap_or_else(|| explain(&refusals)),
             };
-            let reason = self.doubt_of_cluster().filter(|_| outdated).unwrap_or_default() + &reason;
+            let doubt = if outdated { self.doubt_of_cluster() } else { None };
+            let reason = doubt.unwrap_or_default() + &reason;
             if gone.is_some() || self.give_up_after.is_some_and(|timeout| since.elapsed() >= timeout) {
                 // On failure, either the device is gone, which the loop notices next, or the next round retries.
                 match self.refuse(dead) {

@@ -221,9 +221,11 @@ impl Locator {
     /// The primary's words, if the locator looks for a snapshot and the primary has said that there is none of that
     /// name. A node that is behind may not know the volume at all, which does not count.
     pub(crate) fn lacks_snapshot(&self, refusals: &Refusals) -> Option<String> {
+        if !device::is_snapshot(&self.volume) {
+            return None;
+        }
         let fallbacks = self.fallbacks.iter().map(|(_, fallback)| fallback);
-        let mut targets = self.targets.iter().chain(fallbacks).filter(|_| device::is_snapshot(&self.volume));
-        targets.find_map(|target| match refusals.get(&target.to_string())? {
+        self.targets.iter().chain(fallbacks).find_map(|target| match refusals.get(&target.to_string())? {
             NbdError::Refused { kind: OptionErrorKind::Unknown, message } => {
                 let places = ask_places(&self.access, target, &self.volume)?;
                 (!places.is_empty()).then(|| message.clone())

@@ -82,7 +82,9 @@ pub fn map(args: &MapArgs) -> Result<()> {
                 return Ok(());
             };
             recorder.only_reads(args.read_only);
-            if let Some(node) = node.filter(|_| !args.read_only) {
+            if let Some(node) = node
+                && !args.read_only
+            {
                 last_use::forget_unless_activated(&node.dir, &args.volume);
             }
             front = driver.create(args, parameters(args, session, &found)?, &found)?;
@@ -252,7 +254,8 @@ fn node_config(args: &MapArgs) -> Result<Option<NodeConfig>> {
 
 /// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.
 fn cluster(args: &MapArgs, node: Option<&NodeConfig>) -> Result<(Vec<ServerAddress>, NbdAccess)> {
-    let Some(config) = node.filter(|_| args.nodes.is_empty()) else {
+    let node = if args.nodes.is_empty() { node } else { None };
+    let Some(config) = node else {
         let access = args.tls_certificates.as_deref().map(NbdAccess::with_folder).transpose()?;
         return Ok((args.nodes.clone(), access.unwrap_or_default()));
     };

@@ -304,7 +304,8 @@ pub fn note_service(dir: &Path, identity: &DeviceIdentity, service: Option<&str>
 /// The service that owns a device, unless the mapping has already ended.
 pub(crate) fn service(dir: &Path, identity: &DeviceIdentity) -> Option<String> {
     let text = std::fs::read_to_string(service_of(dir, &identity.volume)).ok()?;
-    text.strip_prefix(&format!("{identity} ")).filter(|_| !has_ended(dir, identity)).map(str::to_owned)
+    let rest = text.strip_prefix(&format!("{identity} "))?;
+    if has_ended(dir, identity) { None } else { Some(rest.to_owned()) }
 }
 
 fn service_of(dir: &Path, volume: &str) -> PathBuf {

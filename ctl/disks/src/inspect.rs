@@ -212,11 +212,15 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesErro
     };
     // Never match a disk that holds the root file system by its path alone: device names can change at a reboot.
     let may_be_one = !blkrepl_storage::is_below_root(device);
-    let by_config = || volumes.iter().filter(|_| may_be_one).find(may_be).map(|(name, _)| name.clone());
+    let by_config =
+        || if may_be_one { volumes.iter().find(may_be).map(|(name, _)| name.clone()) } else { None };
     let by_store = || {
         let names =
             |(_, paths): &(&String, &ConfiguredPaths)| paths.store.iter().any(|store| is_same(store, device));
-        config.volumes.iter().find(names).filter(|_| is_store(device)).map(|(name, _)| name.clone())
+        match config.volumes.iter().find(names) {
+            Some((name, _)) if is_store(device) => Some(name.clone()),
+            _ => None,
+        }
     };
     blkrepl_storage::volume_on(device, &volumes).or_else(by_config).or_else(by_store).ok_or_else(|| {
         let shown = device.display();

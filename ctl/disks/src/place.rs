@@ -51,7 +51,8 @@ impl Place {
         let configured = config.volumes.get(home).and_then(|paths| paths.data.as_ref());
         let is_other = |given: &PathBuf| configured.is_some_and(|data| !is_same(data, given));
         let contradicted = given.clone().filter(is_other);
-        let mut place = Self::at(config, home, given.as_deref().filter(|_| configured.is_none()));
+        let data = if configured.is_none() { given.as_deref() } else { None };
+        let mut place = Self::at(config, home, data);
         place.is_given = given.is_some() && contradicted.is_none();
         place.contradicted = contradicted;
         place

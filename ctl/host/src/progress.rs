@@ -23,7 +23,8 @@ impl ProgressLine {
     }
 
     fn line(&mut self, text: &str, now: Instant) -> Option<String> {
-        match self.times.as_mut().filter(|_| self.text == text) {
+        let times = if self.text == text { self.times.as_mut() } else { None };
+        match times {
             Some((_, printed)) if now - *printed < REPEAT_INTERVAL => None,
             Some((since, printed)) => {
                 *printed = now;

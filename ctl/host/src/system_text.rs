@@ -36,7 +36,7 @@ pub fn unescape(text: &str) -> OsString {
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
-        let digits = bytes.get(at + 1..at + 4).filter(|_| byte == b'\\');
+        let digits = if byte == b'\\' { bytes.get(at + 1..at + 4) } else { None };
         let code = digits.and_then(|d| u8::from_str_radix(std::str::from_utf8(d).ok()?, 8).ok());
         out.push(code.unwrap_or(byte));
         at += if code.is_some() { 4 } else { 1 };

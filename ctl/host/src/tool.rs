@@ -30,7 +30,7 @@ pub fn tied(program: impl AsRef<std::ffi::OsStr>) -> Command {
 /// This program, under the name by which it was started. That name also leads to its successor after an upgrade.
 pub fn own_name() -> String {
     let name = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_else(|| "blkrepl".into()));
-    let path = std::path::absolute(&name).ok().filter(|_| name.components().count() > 1);
+    let path = if name.components().count() > 1 { std::path::absolute(&name).ok() } else { None };
     path.unwrap_or(name).to_string_lossy().into_owned()
 }
 

@@ -132,7 +132,9 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     let control = start_control(&config, listen.own, os_boot, env).await?;
     let first_state = control.cluster_state().borrow().clone();
     trust.follow(control.cluster_state(), sockets.nbd_is_outside())?;
-    if let Some(path) = sockets.own_nbd.as_ref().filter(|_| trust.checks_local_users()) {
+    if let Some(path) = sockets.own_nbd.as_ref()
+        && trust.checks_local_users()
+    {
         // The node checks local users itself, so the socket is open to all users.
         std::fs::set_permissions(path, PermissionsExt::from_mode(0o666))
             .with_context(|| format!("cannot open {} to other users", path.display()))?;

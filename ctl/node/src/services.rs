@@ -59,7 +59,9 @@ pub(crate) async fn follow(
         agent.configure(configs.borrow_and_update().services.as_ref());
         let turn = agent.turn(*leaving.borrow_and_update()).map_err(|error| format!("{error:#}"));
         let now = turn.as_ref().err().cloned();
-        if let Some(why) = now.as_ref().filter(|_| now != trouble) {
+        if let Some(why) = now.as_ref()
+            && now != trouble
+        {
             tracing::error!("services cannot be supervised: {why}");
         }
         trouble = now;
@@ -194,16 +196,22 @@ impl Agent {
         let ids: BTreeSet<_> = mine.iter().map(|(_, _, run)| run.id).collect();
         self.tasks.retain(|id, _| ids.contains(id));
         self.abandoned.retain(|id| ids.contains(id));
-        for (name, _, run) in mine.iter().filter(|_| is_cut_off) {
-            self.abandon(name, run.id);
+        if is_cut_off {
+            for (name, _, run) in mine.iter() {
+                self.abandon(name, run.id);
+            }
         }
         mine.retain(|(_, _, run)| !self.abandoned.contains(&run.id));
         // Set `cut_off` in advance, so that an I/O error below leaves it set. It is cleared once the supervisor's
         // orders are written.
-        self.cut_off = self.cut_off.or(until.filter(|_| is_known));
+        if is_known {
+            self.cut_off = self.cut_off.or(until);
+        }
         let records = self.exchange.records()?;
         let mut is_needed = records.iter().any(|record| !record.has_ended());
-        if let Some(until) = until.filter(|_| is_known) {
+        if let Some(until) = until
+            && is_known
+        {
             let runs =
                 mine.iter().map(|(name, service, run)| self.order(&state, name, service, run)).collect();
             let orders = Orders { site: self.site.clone(), until, runs };
@@ -234,7 +242,9 @@ impl Agent {
         let path = self.site.watchdog.as_deref();
         if is_idle && self.is_able && holder(self.exchange.dir(), LOCK_FILE).is_none() {
             let now = path.and_then(|path| watchdog::check_free(path).err()).map(|why| format!("{why:#}"));
-            if let Some(why) = now.as_ref().filter(|_| now != self.no_watchdog) {
+            if let Some(why) = now.as_ref()
+                && now != self.no_watchdog
+            {
                 let text = format!("this node takes no service: {why}");
                 self.events.record(None, NewEvent::new(EventKind::ServiceFailed, text));
             }

@@ -190,7 +190,7 @@ fn table(report: &BenchReport) -> String {
         "latency in us", "mean", "p50", "p90", "p99", "p99.9", "max"
     );
     let both = report.read_latency.is_some() && report.write_latency.is_some();
-    let split = |latency: &Option<LatencyReport>| latency.filter(|_| both);
+    let split = |latency: &Option<LatencyReport>| if both { *latency } else { None };
     let rows = [
         ("all", Some(report.latency)),
         ("reads", split(&report.read_latency)),

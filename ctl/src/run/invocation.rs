@@ -68,7 +68,9 @@ impl Invocation {
         let text = with_next_step(&error);
         // A command that fails after it has printed its result must not print a second JSON value.
         let other = || (!HAS_PRINTED.load(Ordering::Relaxed)).then(|| Refusal::failed(&text));
-        if let Some(refusal) = error.downcast_ref::<Refusal>().cloned().or_else(other).filter(|_| self.json) {
+        if let Some(refusal) = error.downcast_ref::<Refusal>().cloned().or_else(other)
+            && self.json
+        {
             // Ignore a failed write: the reason is also printed to standard error below.
             let _unread = self.print(&Reply::from(refusal), String::new);
         }

@@ -100,7 +100,10 @@ fn choose(address: ServiceAddress, route: Option<IpEntry>, interfaces: &[IpEntry
     // An address without a network may be one that a router sends here.
     let has_network = address.prefix < if ip.is_ipv4() { 32 } else { 128 };
     let down = interfaces.iter().find(|it| it.may_have_lost(ip));
-    if let Some(down) = down.filter(|_| has_network && route.gateway.is_some()) {
+    if let Some(down) = down
+        && has_network
+        && route.gateway.is_some()
+    {
         bail!(
             "no interface is on the network of {address}, and {} is down or has no carrier; bring it up, or name an \
              `interface`",
@@ -140,8 +143,11 @@ pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
             None => choose(*address, route(), &show(&["-stats", "address", "show"])?)?,
         };
         let shown = show(&["address", "show", "dev", &name])?.pop().unwrap_or_default();
-        let link =
-            EthernetInterface::new(shown.ifindex, &shown.address).filter(|_| shown.link_type == "ether");
+        let link = if shown.link_type == "ether" {
+            EthernetInterface::new(shown.ifindex, &shown.address)
+        } else {
+            None
+        };
         if let Some(link) = link {
             let owner = link
                 .probe(ip)

@@ -225,10 +225,10 @@ impl Job {
     fn goes_on(&self, timeout: Timeout) -> Result<()> {
         ensure!(self.aborted().is_none() && !(timeout.yields && self.is_ending()), "the service is ending");
         let shared = lock(&self.shared);
-        let since = shared
-            .paused_at
-            .filter(|_| timeout.length.is_none())
-            .map_or(timeout.begun, |at| at.max(timeout.begun));
+        let since = match shared.paused_at {
+            Some(at) if timeout.length.is_none() => at.max(timeout.begun),
+            _ => timeout.begun,
+        };
         let length = timeout.length.unwrap_or(Duration::from_millis(shared.order.spec.start_timeout_ms));
         ensure!(since.elapsed() < length, "not done within {length:?}");
         Ok(())

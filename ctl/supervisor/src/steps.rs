@@ -74,9 +74,11 @@ impl Steps {
     pub(super) fn stop(&self, job: &Job, timeout: Timeout) -> Result<Option<String>> {
         let mut killed = None;
         let is_begun = !self.0.is_empty() || job.spec().start.is_empty();
-        for command in job.spec().stop.iter().filter(|_| is_begun) {
-            if let Err(error) = job.tool(timeout, &["sh", "-c", command]) {
-                tracing::warn!(service = job.name(), "{error:#}");
+        if is_begun {
+            for command in job.spec().stop.iter() {
+                if let Err(error) = job.tool(timeout, &["sh", "-c", command]) {
+                    tracing::warn!(service = job.name(), "{error:#}");
+                }
             }
         }
         for (number, StartedStep { step, name, cgroup, .. }) in self.0.iter().enumerate().rev() {

@@ -50,7 +50,10 @@ pub(super) fn find(volume: &str) -> Result<Option<Mapped>> {
 
 /// The mapped devices of a service's volumes, in reverse order of the volumes.
 fn devices(spec: &ServiceSpec) -> Result<Vec<Mapped>> {
-    spec.volumes.iter().rev().filter(|_| spec.map).filter_map(|used| find(&used.name).transpose()).collect()
+    if !spec.map {
+        return Ok(Vec::new());
+    }
+    spec.volumes.iter().rev().filter_map(|used| find(&used.name).transpose()).collect()
 }
 
 /// Disconnects an unused device. This cannot use `blkrepl unmap`: at shutdown that command waits for the node, and the
@@ -265,7 +268,9 @@ fn wait_gone(spec: &ServiceSpec, mut goes_on: impl FnMut() -> bool) {
 /// Removes the relay sockets, mounts and devices that are left after `cut`. Anything that remains makes the next run on
 /// this node refuse to start, with the reason.
 pub(super) fn clear(spec: &ServiceSpec) {
-    spec.volumes.iter().filter(|_| !spec.map).for_each(|used| relay::remove(&used.name));
+    if !spec.map {
+        spec.volumes.iter().for_each(|used| relay::remove(&used.name));
+    }
     let mut evictions = BTreeMap::<_, Eviction>::new();
     wait_gone(spec, || {
         for mapped in devices(spec).iter().flatten() {

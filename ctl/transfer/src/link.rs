@@ -135,8 +135,8 @@ impl<'a> Link<'a> {
         let mut data = 0;
         while at < size && data < enough {
             for run in self.with(|connection| connection.client.block_status(at))? {
-                at = at + run.len;
-                data = data + if run.zero { 0 } else { run.len };
+                at += run.len;
+                data += if run.zero { 0 } else { run.len };
             }
         }
         Ok(data)

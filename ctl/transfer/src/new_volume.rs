@@ -74,7 +74,9 @@ impl<'a> NewVolume<'a> {
         let has_records = status.feature_level >= Level::SPECS.into();
         request.fill =
             has_records.then_some(Fill { source, what, is_finished: false, before: None, job: None });
-        request.fill_bytes = request.fill_bytes.filter(|_| has_records);
+        if !has_records {
+            request.fill_bytes = None;
+        }
         let found = status.volumes.into_iter().find(|volume| volume.name == name);
         let new = Self { admin, interrupt, request, found };
         if let Some(volume) = &new.found {
@@ -139,7 +141,10 @@ impl<'a> NewVolume<'a> {
 
     /// The plan of a command with `if_missing`, if its volume exists with its fill now.
     fn planned_again(&self) -> Option<Self> {
-        let Fill { source, what, .. } = self.request.fill.clone().filter(|_| self.request.if_missing)?;
+        if !self.request.if_missing {
+            return None;
+        }
+        let Fill { source, what, .. } = self.request.fill.clone()?;
         let new = Self::plan(self.admin, self.request.clone(), source, what, self.interrupt).ok()?;
         new.own_fill().is_some().then_some(new)
     }
@@ -189,7 +194,7 @@ impl<'a> NewVolume<'a> {
     fn record(&self, volume: &VolumeView, has_begun: bool, fill: Option<Fill>) -> Result<()> {
         let Some(own) = &self.request.fill else { return Ok(()) };
         let unfinished = has_begun.then_some(own.source);
-        let fill_bytes = self.request.fill_bytes.filter(|_| !has_begun);
+        let fill_bytes = if has_begun { None } else { self.request.fill_bytes };
         let id = volume.id.clone();
         let volume = volume.name.clone();
         self.admin.ask(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes })?;

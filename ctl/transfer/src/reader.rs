@@ -119,7 +119,10 @@ impl<'a> PointReader<'a> {
 
 /// Adds the range of a read to its error. A refusal is about the whole volume.
 fn located(error: anyhow::Error, read: Option<Range<u64>>) -> anyhow::Error {
-    let Some(Range { start, end }) = read.filter(|_| !error.is::<Refusal>()) else { return error };
+    let Some(Range { start, end }) = read else { return error };
+    if error.is::<Refusal>() {
+        return error;
+    }
     retold(&error, |why| format!("{why} (in the {} bytes at offset {start})", end - start))
 }
 

@@ -44,7 +44,8 @@ impl Dialer {
             return Ok(Self { relay, own: None, access: NbdAccess::default() });
         }
         let config = config::load(&file)?;
-        let relay = relay.filter(|_| is_denied(&config.dir.join("tls").join(blkrepl_tls::SERVER_KEY)));
+        let is_needed = relay.is_some() && is_denied(&config.dir.join("tls").join(blkrepl_tls::SERVER_KEY));
+        let relay = if is_needed { relay } else { None };
         Ok(Self { relay, access: NbdAccess::of_node(&config), own: Some(config.nbd_unix) })
     }
 

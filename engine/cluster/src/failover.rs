@@ -184,7 +184,10 @@ fn current<'r>(
 ) -> Option<(Member, &'r VolumeReport)> {
     let report = reports.get(&node)?;
     let ok = state.is_newest(report.member) && leases.is_alive(report.member, now);
-    Some((report.member, report.volumes.get(&volume).filter(|_| ok)?))
+    if !ok {
+        return None;
+    }
+    Some((report.member, report.volumes.get(&volume)?))
 }
 
 /// Why a member cannot take over as the incarnation that the in-sync set names.

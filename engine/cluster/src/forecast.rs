@@ -223,7 +223,10 @@ impl<'a> Play<'a> {
 
     /// A proposal by the volume's primary; `None` if the volume has no live primary.
     fn proposal(&self, volume: &VolumeRecord, kind: ProposalKind) -> Option<ClusterOp> {
-        let by = volume.primary.filter(|_| !self.blocked.contains_key(&volume.id))?;
+        if self.blocked.contains_key(&volume.id) {
+            return None;
+        }
+        let by = volume.primary?;
         let id = ProposalId(0);
         let expected_epoch = volume.epoch;
         Some(ClusterOp::Propose(Proposal { id, volume: volume.id, expected_epoch, by, kind }))

@@ -77,8 +77,8 @@ fn month_of(time: u64) -> u64 {
         if days < length {
             return time / DAY / CYCLE_DAYS * 4800 + month;
         }
-        month = month + 1;
-        days = days - length;
+        month += 1;
+        days -= length;
     }
 }
 

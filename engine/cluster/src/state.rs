@@ -768,7 +768,9 @@ impl ClusterState {
             return Err(Refused::Invalid(format!("{id} has a duty and is no node")));
         }
         let invited_again = self.invitations.keys().find(|id| self.nodes.contains_key(id));
-        if let Some(id) = invited_again.filter(|_| self.level < Level::REJOINING) {
+        if let Some(id) = invited_again
+            && self.level < Level::REJOINING
+        {
             return Err(Refused::Invalid(format!("{id} is invited, and a node")));
         }
         for (name, service) in self.services.by_name.iter().chain(&self.services.every_node) {

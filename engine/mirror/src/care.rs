@@ -112,20 +112,22 @@ impl<S: Site, L: Link> Session<'_, S, L> {
 
     /// Fetches blocks from the standby, and offers them to the volume, which takes those with the right sums [P33].
     async fn heal(&mut self, volume: usize, runs: &[Run]) -> Result<()> {
-        for run in runs.iter().filter(|_| !mutated(Mutation::P33)) {
-            for start in range_of(*run).step_by(S::BATCH_BLOCKS as usize) {
-                let count = S::BATCH_BLOCKS.min(run.start + run.count - start);
-                self.link.send(Message::Fetch { volume, start, count }).await?;
-                match self.receive().await? {
-                    Message::Rest => {}
-                    Message::Data { runs, bytes, .. }
-                        if blocks_in(&runs).all(|at| (start..start + count).contains(&at)) =>
-                    {
-                        self.site.offer(volume, runs, bytes).await?;
+        if !mutated(Mutation::P33) {
+            for run in runs.iter() {
+                for start in range_of(*run).step_by(S::BATCH_BLOCKS as usize) {
+                    let count = S::BATCH_BLOCKS.min(run.start + run.count - start);
+                    self.link.send(Message::Fetch { volume, start, count }).await?;
+                    match self.receive().await? {
+                        Message::Rest => {}
+                        Message::Data { runs, bytes, .. }
+                            if blocks_in(&runs).all(|at| (start..start + count).contains(&at)) =>
+                        {
+                            self.site.offer(volume, runs, bytes).await?;
+                        }
+                        _ => return Err(unexpected("the blocks that were asked for")),
                     }
-                    _ => return Err(unexpected("the blocks that were asked for")),
+                    self.go_on(true)?;
                 }
-                self.go_on(true)?;
             }
         }
         Ok(())

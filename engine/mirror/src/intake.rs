@@ -47,9 +47,12 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
         if self.recorded > 0 {
             let _only_saves_time = self.record().await;
         }
-        let Some((volume, _)) = self.open.take().filter(|_| trouble.kind == TroubleKind::NoRoom) else {
+        let Some((volume, _)) = self.open.take() else {
             return Err(trouble);
         };
+        if trouble.kind != TroubleKind::NoRoom {
+            return Err(trouble);
+        }
         match self.session.site.enlarge(volume).await {
             Ok(()) => {
                 self.session.site.report(|report| report.trouble = None);

@@ -228,7 +228,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 let is_whole = record.roster.unfinished.is_empty();
                 self.far_point = far.common.map(|common| common.far);
                 let is_turn = std::mem::replace(&mut is_turn_of_errands, true);
-                let errands = Errands::allowed(&own, &far).filter(|_| is_turn && is_whole && !is_blocked);
+                let errands =
+                    if is_turn && is_whole && !is_blocked { Errands::allowed(&own, &far) } else { None };
                 let waits = !is_whole || is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL;
                 let has_worked = self.lead(&record, waits, far.is_changing(), errands).await?;
                 // During a switch, the clients would wait for the count.
@@ -285,15 +286,17 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             report.far_findings = far.care.as_ref().map(|care| cleaned(&care.findings));
         });
         let far_comparison = far.care.as_ref().and_then(|care| care.comparison.as_ref());
-        if let Some(newer) =
-            far_comparison.filter(|_| own.care.is_some() && far_comparison > record.comparison.as_ref())
+        if let Some(newer) = far_comparison
+            && own.care.is_some()
+            && far_comparison > record.comparison.as_ref()
         {
             self.commit(Step::Compared(newer.clone())).await?;
         }
         if far.nodes != record.far.nodes || record.settings.merged(far.settings) != record.settings {
             self.commit(Step::Learn { nodes: far.nodes.clone(), settings: far.settings }).await?;
         }
-        let told = far.recovery_age.filter(|_| sends_to(&own, &far)).map(|age| time.saturating_sub(age));
+        let told =
+            if sends_to(&own, &far) { far.recovery_age.map(|age| time.saturating_sub(age)) } else { None };
         self.far_time = told.map(|told| {
             self.far_time.filter(|known| known.abs_diff(told) <= STANDING_DELAY_MAX).unwrap_or(told)
         });

@@ -59,7 +59,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             self.counted = None;
         }
         let has_worked = !rests || repair.is_some();
-        if let Some(repair) = repair.filter(|_| has_brought || mutated(Mutation::P35)) {
+        if let Some(repair) = repair
+            && (has_brought || mutated(Mutation::P35))
+        {
             self.commit(Step::Compared(repair.comparison)).await?;
         }
         // Only a point that was cut after the last writer had left has all writes [P24].
@@ -150,10 +152,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             kept.extend(holding.commons.iter().map(|common| common.far).chain(voucher));
         }
         self.tidy(&after, &kept, None).await?;
-        Ok((
-            recovery.filter(|_| is_exact).map(|recovery| Arrival { is_new, recovery, lineages }),
-            has_brought,
-        ))
+        let recovery =
+            if is_exact { recovery.map(|recovery| Arrival { is_new, recovery, lineages }) } else { None };
+        Ok((recovery, has_brought))
     }
 
     /// Has the next pass bring the `wanted` blocks, and those that the standby cannot read [P32]. A run that is bad
@@ -202,7 +203,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         for (volume, size) in sizes.iter().enumerate() {
             // No common point holds for a volume that is new to the standby [P38].
             let is_new = joining.contains(&volume) && matches!(start, Start::Common { .. });
-            sets.push(match since(start).filter(|_| !is_new) {
+            let base = if is_new { None } else { since(start) };
+            sets.push(match base {
                 _ if volume < pass.cursor.volume || is_new && mutated(Mutation::P38) => ChangeSet::default(),
                 Some(since) => self.site.changes(volume, since, Some(pass.point)).await?,
                 None => ChangeSet::everything(size / BLOCK_LEN),

@@ -61,7 +61,7 @@ async fn return_to_recovery(site: &impl Site, record: &Mirror) -> Result<()> {
     site.commit(Change::RolledBack { era }).await?;
     if record.role == Role::Dissolving {
         // Volumes that could not return to a whole state keep the one that they still have.
-        let kept = after.oldest_snapshot().filter(|_| point.is_none());
+        let kept = if point.is_none() { after.oldest_snapshot() } else { None };
         let points = after.0.iter().flat_map(|volume| &volume.points);
         for point in points.filter(|point| point.is_mirrors && Some(point.id) != kept) {
             site.discard(point.id, false).await?;

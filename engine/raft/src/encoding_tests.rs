@@ -557,8 +557,10 @@ proptest! {
         let mut bytes = encode(&command).unwrap();
         bytes.resize(len.map_or(bytes.len(), |len| HEADER_LEN + len), 0x5a);
         let body = bytes.len() - HEADER_LEN;
-        for (at, value) in edits.into_iter().filter(|_| body > 0) {
-            bytes[HEADER_LEN + at.index(body)] = value;
+        if body > 0 {
+            for (at, value) in edits {
+                bytes[HEADER_LEN + at.index(body)] = value;
+            }
         }
         bytes[1..5].copy_from_slice(&u32::try_from(body).unwrap().to_le_bytes());
         let crc = checksum(&bytes[..5], &bytes[HEADER_LEN..]);

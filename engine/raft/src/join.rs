@@ -108,7 +108,7 @@ impl FromStr for Token {
     /// Parses a token. Ignores whitespace, because a terminal or a mail program may have broken the token into lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).take(TEXT_MAX + 1).collect();
-        let bytes = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX);
+        let bytes = if text.len() <= TEXT_MAX { text.strip_prefix(PREFIX) } else { None };
         let bytes = bytes.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok());
         bytes.and_then(|bytes| codec::decode(&bytes).ok()).ok_or(TokenError::NoToken)
     }

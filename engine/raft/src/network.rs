@@ -734,7 +734,9 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         };
         match answer {
             Ok(RpcReply { from, body: ReplyBody::Snapshot(follows) }) => {
-                if let Some(last) = last.filter(|_| follows == vote) {
+                if let Some(last) = last
+                    && follows == vote
+                {
                     lock(&self.peers.inner.followers).acknowledged(&from, vote, last.index);
                 }
                 Ok(SnapshotResponse::new(follows))

@@ -90,7 +90,10 @@ impl RpcRequest {
 
     /// The sender's feature levels, if this request is a greeting.
     pub(super) fn greets(&self) -> Option<Speaks> {
-        let to = self.to.filter(|_| matches!(self.body, RequestBody::Identify))?;
+        if !matches!(self.body, RequestBody::Identify) {
+            return None;
+        }
+        let to = self.to?;
         Speaks::from_addressee(to)
     }
 }

@@ -759,7 +759,7 @@ impl Connection {
     /// of a client session, which needs no timeout: the reactor closes it as soon as the client's next connection
     /// arrives.
     fn stale_since(&self) -> Option<Nanos> {
-        self.unread_since.filter(|_| self.session.is_none())
+        if self.session.is_none() { self.unread_since } else { None }
     }
 
     /// True if the window has room for a further request. The window of a ublk queue is its depth.

@@ -44,7 +44,9 @@ impl LinkUser {
             Route::Bind(link, signal) => links.queue(link, |out| signal.encode(out)),
             Route::Dial(reactor) => {
                 let is_due = links.board.may_dial(self.detour.channel(), reactor, boot_time());
-                self.dial.iter().filter(|_| is_due).for_each(|dial| dial());
+                if is_due && let Some(dial) = &self.dial {
+                    dial();
+                }
             }
         }
     }

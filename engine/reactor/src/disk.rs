@@ -364,8 +364,9 @@ impl Disk {
         let keeper = StoreKeeper::new(files.store_place, Arc::clone(&waker));
         let sums_keeper = SumsKeeper::new(meta.path.clone(), Arc::clone(&waker));
         let searcher = Searcher::new(Rc::clone(&data.file), block, waker);
+        let store = if files.store.is_some() { files.geometry.store() } else { None };
         Self {
-            geometry: files.geometry.with_store(files.geometry.store().filter(|_| files.store.is_some())),
+            geometry: files.geometry.with_store(store),
             objects: Objects {
                 data,
                 meta,
@@ -529,7 +530,7 @@ impl Disk {
             DiskOp::ProvideStore { from: None, to } => return self.replacing = Some((id, Some(to))),
             DiskOp::RemoveStore => return self.replacing = Some((id, None)),
             DiskOp::Flush => {
-                let store = self.objects.store.as_mut().filter(|_| self.replacing.is_none());
+                let store = if self.replacing.is_none() { self.objects.store.as_mut() } else { None };
                 DiskOperation::Flush(
                     DiskFile::Data,
                     store.is_some_and(|store| std::mem::take(&mut store.is_unflushed)),

@@ -203,7 +203,9 @@ impl Links {
                     let Some(frames) = rest.get(..len) else { break };
                     used += len;
                     let arrivals = self.arrivals.get_mut(&channel);
-                    if let Some(arrivals) = arrivals.filter(|_| self.board.is_bound(id, channel)) {
+                    if let Some(arrivals) = arrivals
+                        && self.board.is_bound(id, channel)
+                    {
                         arrivals.add(frames);
                         self.news.push((arrivals.owner, arrivals.session));
                     }

@@ -78,7 +78,9 @@ impl Meters {
             FrontOp::Cache | FrontOp::BlockStatus => return,
         };
         histogram.record(latency);
-        if let Some(bytes) = bytes.filter(|_| succeeded) {
+        if let Some(bytes) = bytes
+            && succeeded
+        {
             bytes.add(request.len);
         }
     }

@@ -149,7 +149,7 @@ impl OutgoingMessage {
                     let len = bytes.len().min(room);
                     out.extend_from_slice(&bytes[..len]);
                     skip = 0;
-                    room = room - len;
+                    room -= len;
                     if room == 0 {
                         break;
                     }

@@ -70,7 +70,10 @@ impl SumsKeeper {
 
     /// The result of the next job that has ended.
     pub(super) fn poll(&mut self) -> Option<SumsDone> {
-        let answer = self.answers.as_ref().filter(|_| self.jobs > 0)?.1.try_recv().ok()?;
+        if self.jobs == 0 {
+            return None;
+        }
+        let answer = self.answers.as_ref()?.1.try_recv().ok()?;
         self.jobs -= 1;
         Some(answer)
     }

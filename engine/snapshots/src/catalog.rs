@@ -135,7 +135,7 @@ impl Catalog {
         let last = self.records.iter().rfind(|record| record.point.origin == Origin::Received)?;
         let before = self.snapshots().rfind(|record| record.number < last.number);
         let is_mark = last.point.kind == PointKind::Bookmark && last.point.name.ends_with(UNFINISHED_SUFFIX);
-        before.filter(|_| is_mark).map(|record| record.number)
+        if is_mark { before.map(|record| record.number) } else { None }
     }
 
     /// The point to which the volume is being rolled back.

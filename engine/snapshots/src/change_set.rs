@@ -114,7 +114,9 @@ impl ChangeSet {
         }
         let mut runs = Vec::new();
         let mut at = 0;
-        while let Some(start) = next_in(&page, at, true).filter(|_| runs.len() <= PAGE_RUNS_MAX) {
+        while let Some(start) = next_in(&page, at, true)
+            && runs.len() <= PAGE_RUNS_MAX
+        {
             at = next_in(&page, start, false).unwrap_or(PAGE_BITS);
             runs.push([start as u16, (at - start - 1) as u16]);
         }

@@ -106,7 +106,9 @@ impl Copier {
         memory: &mut dyn Memory,
     ) {
         self.follow(now, engine, memory);
-        if let Some((_, session)) = self.session.as_ref().filter(|_| !self.is_reader(request.conn)) {
+        if let Some((_, session)) = self.session.as_ref()
+            && !self.is_reader(request.conn)
+        {
             session.expect_trim(&request);
         }
         self.handle_client(now, ClientInput::Request(request), engine, memory);
@@ -210,7 +212,9 @@ impl Copier {
             let goes_on = served.is_some_and(|served| served.reign == reign);
             self.end(session, goes_on, now, engine, memory);
         }
-        if let Some((reign, store)) = store.filter(|_| self.session.is_none()) {
+        if let Some((reign, store)) = store
+            && self.session.is_none()
+        {
             self.sessions_begun += 1;
             let size = served.map_or(0, |served| served.size);
             let session = Session::new(ConnId(OWN_CONNS_START + self.sessions_begun), store, size);

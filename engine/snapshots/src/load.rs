@@ -164,7 +164,8 @@ impl Shared {
                         if !mutated(Mutation::P6) {
                             state.next_number = state.next_number.max(entry.last.saturating_add(1));
                         }
-                        match hash.filter(|_| slot < slots && state.table.is_live(entry)) {
+                        let hash = if slot < slots && state.table.is_live(entry) { hash } else { None };
+                        match hash {
                             Some(hash) => found.provisional.push((slot, entry, hash)),
                             None => state.table.load(slot, entry),
                         }

@@ -147,7 +147,7 @@ impl Shared {
     /// Cuts a point at this instant, at which no write is under way, and records it while the writes go on.
     async fn record(&self, new: NewPoint) -> Outcome {
         let NewPoint { id, name, time, origin, group, keeps_content, transient_since, is_pinned } = new;
-        let transient_since = transient_since.filter(|_| !keeps_content);
+        let transient_since = if keeps_content { None } else { transient_since };
         let (number, view, earlier) = self.with(|state| {
             let number = state.take_number().ok_or(SnapshotError::TooMany)?;
             state.new_snapshot = keeps_content.then_some((number, state.view.volume_size));
@@ -159,7 +159,8 @@ impl Shared {
             state.since_cut = Some(ChangeSet::default());
             state.note_cut();
             state.follow_points();
-            Ok((number, state.view, state.catalog.tail.filter(|_| !state.catalog.records.is_empty())))
+            let tail = if state.catalog.records.is_empty() { None } else { state.catalog.tail };
+            Ok((number, state.view, tail))
         })?;
         let mut changed = if earlier.is_some() { self.change_map().await } else { ChangeSet::default() };
         self.with(|state| std::mem::take(&mut state.marked)).runs(0).for_each(|run| changed.insert(run));
@@ -182,7 +183,8 @@ impl Shared {
         self.with(|state| {
             state.new_snapshot = None;
             state.new_set = None;
-            let later = state.since_cut.take().filter(|_| !mutated(Mutation::P11)).unwrap_or_default();
+            let later = state.since_cut.take();
+            let later = if mutated(Mutation::P11) { Default::default() } else { later.unwrap_or_default() };
             if state.view.repairs == view.repairs {
                 state.actions.push_back(Action::ReplaceChanges(later.runs(0).collect()));
             }

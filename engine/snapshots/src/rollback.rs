@@ -126,7 +126,7 @@ impl Shared {
                     chunks.push(chunk);
                 }
                 from = (chunk + 1) * layout.chunk;
-                looks = looks + 1;
+                looks += 1;
             }
             let round = layout.ranges(chunks.into_iter(), size);
             self.with(|state| state.rolled_back.1 += round.iter().map(|(_, len)| len).sum::<u64>());

@@ -186,7 +186,10 @@ impl Shared {
     async fn evict(&self, next: Victim, needed: u32, spared: &[PointId]) {
         let evict = |state: &State, catalog: &mut Catalog| {
             let is_due = victim(catalog, spared) == Some(next) && state.table.used + needed > state.room();
-            let point = &mut catalog.records.get_mut(next.at).filter(|_| is_due)?.point;
+            if !is_due {
+                return None;
+            }
+            let point = &mut catalog.records.get_mut(next.at)?.point;
             point.kind = PointKind::Evicted;
             Some(point.name.clone())
         };

@@ -72,7 +72,7 @@ impl Shared {
         for page in 1.. {
             let Some((next, count)) = set.encode_page(from, &mut bytes) else { break };
             from = next;
-            blocks = blocks + count;
+            blocks += count;
             if page % PAGES_PER_SLICE == 0 {
                 self.breathe().await;
             }
@@ -81,7 +81,8 @@ impl Shared {
         let count = bytes.len().div_ceil(chunk_len);
         let number = self.with(|state| {
             let fits = state.table.used as usize + count <= state.table.slots as usize;
-            state.new_set = state.take_number().filter(|_| fits);
+            let number = state.take_number();
+            state.new_set = if fits { number } else { None };
             state.follow_points();
             state.new_set
         })?;

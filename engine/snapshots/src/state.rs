@@ -357,7 +357,7 @@ impl State {
     /// Forgets what is known of zeroes, because a new point needs copies of chunks that have changed since.
     pub(crate) fn note_cut(&mut self) {
         self.blank = ChangeSet::default();
-        self.cuts = self.cuts + 1;
+        self.cuts += 1;
         self.zeroings.values_mut().for_each(|zeroing| zeroing.survey = Survey::Due);
     }
 
@@ -387,7 +387,9 @@ impl State {
 
     /// Notes a request that goes to the core.
     pub(crate) fn passes(&mut self, request: &ClientRequest) {
-        if let Some(set) = self.since_cut.as_mut().filter(|_| is_write(request)) {
+        if let Some(set) = self.since_cut.as_mut()
+            && is_write(request)
+        {
             let start = request.offset / BLOCK;
             set.insert(Run { start, count: (request.offset + request.len).div_ceil(BLOCK) - start });
         }

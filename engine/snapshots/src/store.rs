@@ -143,7 +143,7 @@ impl Shared {
         let (catalog, result) = self.with(|state| {
             let mut catalog = state.catalog.clone();
             let result = change(state, &mut catalog)?;
-            catalog.sequence = catalog.sequence + 1;
+            catalog.sequence += 1;
             catalog.next_number = state.next_number;
             state.is_committing = true;
             if mutated(Mutation::P4) {

@@ -193,7 +193,7 @@ impl Table {
         let dead = self.spans.extract_if(.., |span, _| live.within(*span).is_empty());
         let freed: u32 = dead.map(|(_, count)| count).sum();
         self.live = live;
-        self.used = self.used - freed;
+        self.used -= freed;
         if freed > 0 {
             self.stretches.retain(|slot| self.live.has(self.entries[slot as usize]));
             self.cursor = 0; // reusing the lowest slots keeps the table short
@@ -248,7 +248,8 @@ impl Table {
     /// Gives a reserved slot its entry. An entry that is not live frees the slot.
     pub(crate) fn fill(&mut self, slot: u32, entry: Entry) {
         self.replace(slot, entry);
-        match entry.span().filter(|_| self.live.has(entry)) {
+        let span = if self.live.has(entry) { entry.span() } else { None };
+        match span {
             Some(span) => *self.spans.entry(span).or_default() += 1,
             None => self.used -= 1,
         }

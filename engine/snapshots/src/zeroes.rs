@@ -126,9 +126,8 @@ impl Shared {
     /// which there is no room, are left to the caller.
     pub(crate) async fn keep_zeroes(&self, chunks: Vec<u64>) {
         // The chunks around these are not held. So the stretches serve no snapshot that is cut from now on [P28].
-        let Some((mut last, _)) = self.with(|state| state.newest.filter(|_| state.has_store_2)) else {
-            return;
-        };
+        let newest = self.with(|state| if state.has_store_2 { state.newest } else { None });
+        let Some((mut last, _)) = newest else { return };
         let mut found: Vec<Range<u64>> = Vec::new();
         for chunk in chunks {
             let is_found = found.last().is_some_and(|before| before.contains(&chunk));
@@ -144,7 +143,11 @@ impl Shared {
             }
         }
         let entries: Vec<Entry> = self.with(|state| {
-            last = state.newest.filter(|_| mutated(Mutation::P28)).map_or(last, |(newest, _)| newest);
+            if mutated(Mutation::P28)
+                && let Some((newest, _)) = state.newest
+            {
+                last = newest;
+            }
             // They may take half of the slots that are left for change sets, so that zeroes evict nothing.
             let free = (state.table.slots - state.table.slots / 20).saturating_sub(state.table.used);
             found

@@ -227,7 +227,9 @@ pub fn open_knowing(
             format!("{path} was set back to an earlier state (it records {writes} writes, but had {newest})")
         })
     };
-    if let Some(why) = why.filter(|_| !mutated(Mutation::R15)) {
+    if let Some(why) = why
+        && !mutated(Mutation::R15)
+    {
         forget_content(&mut image, &why);
     }
     // Record the current identity even for a known disk: the stored identity may have an older format, or the disk's

@@ -176,7 +176,10 @@ impl Records {
     /// The record is forged, violates the protocol, or is a fatal alert. The caller must close the connection.
     pub fn open(&mut self, buf: &mut [u8], at: usize) -> Result<Option<DecryptedRecord>, TlsError> {
         let Some(&header) = buf[at..].first_chunk::<HEADER_LEN>() else { return Ok(None) };
-        let record_len = len_of(&header).filter(|_| header[0] == DATA).ok_or(TlsError::Forged)?;
+        let record_len = match len_of(&header) {
+            Some(len) if header[0] == DATA => len,
+            _ => return Err(TlsError::Forged),
+        };
         let Some(buf) = buf.get_mut(..at + record_len) else { return Ok(None) };
         let nonce = self.rx.next_nonce()?;
         let inner = self.rx.key.open_within(nonce, Aad::from(header), buf, at + HEADER_LEN..);

@@ -28,8 +28,8 @@ fn opened(records: &mut Records, mut bytes: Vec<u8>) -> Result<Vec<u8>, TlsError
     let mut end = 0;
     let mut at = 0;
     while let Some(DecryptedRecord { record_len, len }) = records.open(&mut bytes[end..], at - end)? {
-        end = end + len;
-        at = at + record_len;
+        end += len;
+        at += record_len;
     }
     Ok(bytes[..end].to_vec())
 }

@@ -105,7 +105,9 @@ impl LatencyRecorder {
     fn end(&mut self, now: Instant) -> Result<(), NbdError> {
         self.phase = BenchPhase::Ending;
         self.ended = now;
-        if let Some(before) = self.cpu_before.as_ref().filter(|_| !self.meter.is_empty()) {
+        if let Some(before) = self.cpu_before.as_ref()
+            && !self.meter.is_empty()
+        {
             self.cpu = Some(self.meter.sample()?.since(before));
         }
         Ok(())

@@ -73,7 +73,10 @@ impl BenchReport {
     /// CPU time of the server per operation, in microseconds.
     #[must_use]
     pub fn server_cpu_us(&self) -> Option<f64> {
-        let cpu = self.server_cpu.filter(|_| self.operations > 0)?;
+        if self.operations == 0 {
+            return None;
+        }
+        let cpu = self.server_cpu?;
         Some(cpu.as_secs_f64() * 1e6 / self.operations as f64)
     }
 

@@ -72,7 +72,9 @@ impl World {
         }
         // One that failed cannot write its superblock; all it says is that.
         let behind = n.superblocks.iter().flatten().find(|sb| sb.reign != reign || sb.epoch != epoch);
-        if let Some(sb) = behind.filter(|_| values.is_ok()) {
+        if let Some(sb) = behind
+            && values.is_ok()
+        {
             let text = format!(
                 "{id} answers in reign {reign} at epoch {epoch}, its superblock says reign {} and epoch {}",
                 sb.reign, sb.epoch
@@ -282,7 +284,9 @@ impl World {
         if old.primary == new.primary {
             return;
         }
-        if let Some(primary) = new.primary.filter(|_| !forced) {
+        if let Some(primary) = new.primary
+            && !forced
+        {
             let named = old.in_sync.contains(&primary);
             let again = old.member(primary.node).is_some()
                 && new.in_sync == [primary]
@@ -332,7 +336,7 @@ impl World {
             if !member && !known {
                 continue;
             }
-            let bitmap_for = v.replica(other).filter(|_| !member);
+            let bitmap_for = if member { None } else { v.replica(other) };
             if let Some(text) = self.difference(a.node, other, bitmap_for) {
                 return self.broke(Invariant::ReplicasEqual, text);
             }

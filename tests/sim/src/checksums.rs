@@ -286,7 +286,10 @@ impl World {
 
     /// After the last scrub, a block is wrong on a replica only if it is wrong on all of them.
     pub(crate) fn check_scrubbed(&mut self) {
-        for id in self.ids().filter(|_| self.options.checksums).collect::<Vec<_>>() {
+        if !self.options.checksums {
+            return;
+        }
+        for id in self.ids().collect::<Vec<_>>() {
             let disk = &self.node_ref(id).disk;
             let is_left = |block: &u64| {
                 let is_right_elsewhere = self.nodes.iter().any(|other| {

@@ -131,9 +131,11 @@ impl World {
         // Its older connections there have ended before: their end was sent first [R24].
         let older: Vec<ConnId> =
             n.clients.iter().filter(|(_, whose)| **whose == client).map(|(conn, _)| *conn).collect();
-        for conn in older.into_iter().filter(|_| !mutated(Mutation::R24)) {
-            self.node(id).clients.remove(&conn);
-            self.client_input(id, ClientInput::Closed(conn));
+        if !mutated(Mutation::R24) {
+            for conn in older.into_iter() {
+                self.node(id).clients.remove(&conn);
+                self.client_input(id, ClientInput::Closed(conn));
+            }
         }
         let n = self.node(id);
         if !n.is_up() {

@@ -346,7 +346,9 @@ impl World {
                     sums: SumsContext { cache, recent, unix_time: now / S },
                     now: local,
                 }));
-                n.replica.iter_mut().filter(|_| may_hash).for_each(|replica| replica.allow_hashes(local));
+                if may_hash && let Some(replica) = &mut n.replica {
+                    replica.allow_hashes(local);
+                }
                 n.phase = Phase::Running;
                 n.time_read = local;
                 n.tick_for = None;

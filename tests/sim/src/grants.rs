@@ -54,10 +54,14 @@ impl World {
 
     /// Whether a node admits a client, by the cluster state that it has applied.
     pub(crate) fn admits(&mut self, id: NodeId, client: usize) -> bool {
-        let Some(state) = self.node_ref(id).state.clone().filter(|_| self.has_grants()) else {
+        let Some(state) = self.node_ref(id).state.clone() else {
             self.fenced.remove(&client);
             return true;
         };
+        if !self.has_grants() {
+            self.fenced.remove(&client);
+            return true;
+        }
         let volume = state.volumes.get(&self.volume_id);
         let host = host(client);
         if volume.is_some_and(|volume| volume.grant_of(&host).is_some()) {

@@ -291,7 +291,8 @@ impl History {
         for (sector, value) in (first..).zip(&values) {
             self.excused_reads += u64::from(value & ROT != 0);
             // What was read is not taken back, unless its promise ended since.
-            if let Some((write, _)) = named(*value).filter(|_| released >= era)
+            if let Some((write, _)) = named(*value)
+                && released >= era
                 && let Some(asked) = self.ops.get(write).map(|w| w.asked)
             {
                 self.raise(sector, asked);

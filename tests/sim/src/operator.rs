@@ -133,9 +133,12 @@ impl World {
     pub(crate) fn ask_promote(&mut self, at: NodeId, force: Force) -> bool {
         let n = self.node_ref(at);
         let me = n.me();
-        let Some(state) = n.state.clone().filter(|_| n.is_running() && n.paused_until <= self.now) else {
+        let Some(state) = n.state.clone() else {
             return false;
         };
+        if !n.is_running() || n.paused_until > self.now {
+            return false;
+        }
         let Some(v) = state.volumes.get(&self.volume_id) else { return false };
         if v.primary == Some(me) {
             return false;

@@ -139,11 +139,12 @@ impl World {
     /// The node dials every replica that it is to dial.
     pub(crate) fn dial_new(&mut self, id: NodeId) {
         let n = self.node_ref(id);
-        let Some(v) =
-            n.state.as_ref().and_then(|s| s.volumes.get(&self.volume_id)).filter(|_| n.replica.is_some())
-        else {
+        let Some(v) = n.state.as_ref().and_then(|s| s.volumes.get(&self.volume_id)) else {
             return;
         };
+        if n.replica.is_none() {
+            return;
+        }
         let new = |peer: &NodeId| *peer > id && !n.dialing.contains_key(peer);
         let peers: Vec<NodeId> = v.replicas.iter().map(|r| r.node).filter(new).collect();
         for peer in peers {

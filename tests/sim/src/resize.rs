@@ -59,7 +59,10 @@ impl World {
     /// What a member is ready for, as it says itself.
     fn prepared(&self, member: Member) -> Option<Prepared> {
         let n = self.node_ref(member.node);
-        let replica = n.replica.as_ref().filter(|_| self.answers(member.node) && n.me() == member)?;
+        if !self.answers(member.node) || n.me() != member {
+            return None;
+        }
+        let replica = n.replica.as_ref()?;
         Some(Prepared { member, size: replica.status().growth.ready })
     }
 }

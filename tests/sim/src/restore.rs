@@ -18,7 +18,10 @@ const NOTE_EVERY: u64 = 300 * MS;
 /// The metadata of a disk, unless it is damaged: damage raises the count.
 fn whole_image(disk: &Disk) -> Option<Image> {
     let [a, b] = disk.superblocks();
-    let image = disk.image(&[]).ok().filter(|_| a.map(|a| a.seq) == b.map(|b| b.seq))?;
+    if a.map(|a| a.seq) != b.map(|b| b.seq) {
+        return None;
+    }
+    let image = disk.image(&[]).ok()?;
     (image.damaged_pages == 0 && image.trust == SuperblockTrust::Sound).then_some(image)
 }
 
@@ -28,7 +31,8 @@ impl World {
         self.schedule(NOTE_EVERY, Event::NoteWrites);
         for id in self.ids() {
             let n = self.node_ref(id);
-            let config = n.replica.as_ref().and_then(|r| r.config()).filter(|_| n.paused_until <= self.now);
+            let config =
+                if n.paused_until <= self.now { n.replica.as_ref().and_then(|r| r.config()) } else { None };
             let (Some(config), Some(image)) = (config, whole_image(&n.disk)) else { continue };
             let written = Written { boot: n.incarnation.boot, epoch: config.epoch, writes: image.writes() };
             let is_new =
@@ -52,7 +56,8 @@ impl World {
         self.schedule(pause, Event::Restore);
         let id = NodeId(1 + self.rng.below(self.shape.data));
         let again = self.rng.chance(200);
-        match self.node_ref(id).copy.clone().filter(|_| !again) {
+        let copy = if again { None } else { self.node_ref(id).copy.clone() };
+        match copy {
             Some(copy) => self.put_back(id, copy),
             None => {
                 let n = self.node(id);
@@ -63,7 +68,10 @@ impl World {
 
     fn put_back(&mut self, id: NodeId, mut copy: Disk) {
         let n = self.node_ref(id);
-        let Some(old) = whole_image(&copy).filter(|_| self.may_lose_copy(id)) else { return };
+        let Some(old) = whole_image(&copy) else { return };
+        if !self.may_lose_copy(id) {
+            return;
+        }
         let is_noticed = self.is_older_than_noted(id, &old);
         let is_out = self.volume().is_some_and(|v| v.member(id).is_none()) && n.pending.is_empty();
         let is_same = |now: Image| (now.writes(), &now.superblock) == (old.writes(), &old.superblock);

@@ -173,7 +173,9 @@ impl Cluster {
         wait_for("every replica in sync", limit, || {
             let volume = self.volume_status()?;
             volume.all_in_sync()?;
-            if let Some(primary) = volume.primary.as_ref().filter(|_| self.has_neighbours) {
+            if let Some(primary) = volume.primary.as_ref()
+                && self.has_neighbours
+            {
                 let status = self.status_of(primary)?;
                 neighbours::names().try_for_each(|name| status.volume(name)?.all_in_sync())?;
             }

@@ -322,7 +322,7 @@ impl Run<'_> {
     /// Takes in what a request that is about to be sent will do.
     fn note(&mut self, request: &Request, contexts: bool) {
         let error = self.load.error_of(request, contexts);
-        let place = self.load.place(request.offset, request.len).filter(|_| error == 0);
+        let place = if error == 0 { self.load.place(request.offset, request.len) } else { None };
         let flight = Flight { command: request.command, error, own: place.is_some() };
         self.flights.insert(request.cookie, flight);
         let Some(range) = place else { return };

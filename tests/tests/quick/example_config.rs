@@ -76,7 +76,10 @@ fn the_reference_has_every_key_with_its_default() {
         for (key, value) in section.as_table().unwrap() {
             let key = format!("{name}.{key}");
             let is_optional = ["admin", "services", "timing", "nbd", "tls"].contains(&name.as_str());
-            if let Some(stated) = defaults.get(&key).filter(|_| is_optional && !value.is_array()) {
+            if let Some(stated) = defaults.get(&key)
+                && is_optional
+                && !value.is_array()
+            {
                 let real = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 assert_eq!(stated.split(' ').next(), Some(real.as_str()), "the default of {key}");
             }

@@ -43,9 +43,11 @@ fn check_content(cluster: &Cluster, status: &Status) -> Result<()> {
         for node in &volume.in_sync {
             cluster.cli(node, &["move", name, "--to", node])?.ok()?;
             stored::check_export(cluster, name, name).with_context(|| format!("on {node}"))?;
-            for day in DAYS[..2].iter().filter(|_| name == "pooled") {
-                stored::check_export(cluster, &format!("pooled@{day}"), day)
-                    .with_context(|| format!("on {node}"))?;
+            if name == "pooled" {
+                for day in DAYS[..2].iter() {
+                    stored::check_export(cluster, &format!("pooled@{day}"), day)
+                        .with_context(|| format!("on {node}"))?;
+                }
             }
         }
         // Its files have the name that it was made with.

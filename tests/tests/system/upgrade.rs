@@ -88,16 +88,18 @@ fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_on
         let has_risen = level(cluster, "n1")? > release.level;
         cluster.stop()?;
         NODES.iter().for_each(|node| cluster.install(node, Some(program)));
-        for node in NODES.into_iter().filter(|_| has_risen) {
-            let refused = cluster.serve_until_end(node, Duration::from_secs(20))?;
-            ensure!(refused.code() != 0, "the released program serves {node}");
-            let advice = if release == Release::FIRST {
-                "run one release on all nodes"
-            } else {
-                "install the release"
-            };
-            ensure!(refused.text().contains(advice), "{}", refused.text());
-            cluster.install(node, None);
+        if has_risen {
+            for node in NODES.into_iter() {
+                let refused = cluster.serve_until_end(node, Duration::from_secs(20))?;
+                ensure!(refused.code() != 0, "the released program serves {node}");
+                let advice = if release == Release::FIRST {
+                    "run one release on all nodes"
+                } else {
+                    "install the release"
+                };
+                ensure!(refused.text().contains(advice), "{}", refused.text());
+                cluster.install(node, None);
+            }
         }
         cluster.start_all()?;
         verifier.verify()

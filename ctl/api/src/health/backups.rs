@@ -77,7 +77,10 @@ fn failed(name: &str, target: &TargetStatus) -> Option<Found> {
 fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
     let runs = &target.runs;
     let place = &target.place;
-    let (last, interval) = runs.last.as_ref().zip(runs.interval_s).filter(|_| runs.is_overdue)?;
+    if !runs.is_overdue {
+        return None;
+    }
+    let (last, interval) = runs.last.as_ref().zip(runs.interval_s)?;
     let age =
         if last.age_s == 0 { "of the future, so a clock is wrong".into() } else { span(last.age_s) + " old" };
     let text =
@@ -91,7 +94,9 @@ fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
 
 fn missing(name: &str, target: &TargetStatus) -> Option<Found> {
     let runs = &target.runs;
-    runs.interval_s.filter(|_| runs.last.is_none() && runs.failed.is_none() && !target.is_suspended)?;
+    if runs.interval_s.is_none() || runs.last.is_some() || runs.failed.is_some() || target.is_suspended {
+        return None;
+    }
     let advice = if target.plan.is_some() { "the cluster makes one now" } else { "run the backup" };
     Some((K::BackupMissing, format!("volume {name} has no whole backup in {}", target.place), advice.into()))
 }

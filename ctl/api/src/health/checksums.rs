@@ -29,7 +29,8 @@ pub(super) fn of(volume: &VolumeView, mirror: Option<&MirrorView>) -> Vec<Found>
             "reading there is an I/O error until it is overwritten; bring back a replica that is away, restore from a \
              backup, or use `blkrepl volume verify {name} --accept`"
         );
-        let advice = match mirror.filter(|_| !first.in_snapshot_space) {
+        let mirror = if first.in_snapshot_space { None } else { mirror };
+        let advice = match mirror {
             Some(mirror) if is_standby(mirror) => {
                 "the next pass of the mirror brings these blocks again, unless they are bad at the source too; see \
                  `blkrepl mirror list`".into()

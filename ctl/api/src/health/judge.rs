@@ -97,7 +97,9 @@ impl Judge<'_> {
             Vec::from_iter(node.troubled_devices.iter().filter(|it| it.kind == kind.word() && !is_told(it)));
         let mut texts = Vec::new();
         let mut advice = Vec::new();
-        while let Some(&first) = rest.first().filter(|_| texts.len() < DEVICE_ADVICE_MAX) {
+        while let Some(&first) = rest.first()
+            && texts.len() < DEVICE_ADVICE_MAX
+        {
             let alike =
                 Vec::from_iter(rest.extract_if(.., |it| it.advice == first.advice).map(|it| &it.volume));
             let is_all = texts.is_empty() && rest.is_empty();
@@ -479,7 +481,9 @@ impl Judge<'_> {
         let losses = self.losses;
         let loss = losses.iter().find_map(|(node, loss)| Some((node, loss.services.get(name)?)));
         // In maintenance mode no service has a standby, and one finding says so for all.
-        if let Some((node, why)) = loss.filter(|_| self.status.maintenance.is_none()) {
+        if let Some((node, why)) = loss
+            && self.status.maintenance.is_none()
+        {
             let show = format!("see `blkrepl service show {name}`");
             self.add(K::NoStandby, name, format!("service {name} stops if {node} fails: {why}"), show);
         }

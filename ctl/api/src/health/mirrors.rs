@@ -139,7 +139,10 @@ fn blocked(mirror: &MirrorView) -> Option<Found> {
 
 fn behind(mirror: &MirrorView) -> Option<Found> {
     let name = &mirror.name;
-    let age = span(mirror.age_s().filter(|_| mirror.is_behind())?);
+    if !mirror.is_behind() {
+        return None;
+    }
+    let age = span(mirror.age_s()?);
     let (why, advice) = obstacle(mirror).unwrap_or_else(|| match (mirror.pass, mirror.rate) {
         (Some(pass), Some(rate)) => (
             format!("a pass is at {}, limited to {} a second", pass.words(), bytes(rate)),

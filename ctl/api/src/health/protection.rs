@@ -26,7 +26,9 @@ pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
             evicted(name, points, &enlarge).or_else(|| Some(evicted_lately(name, lately?, &enlarge))),
         );
         let may_evict = points.snapshots > usize::from(has_recovery_point);
-        found.extend(low(name, points, &enlarge).filter(|_| status.is_low && may_evict));
+        if status.is_low && may_evict {
+            found.extend(low(name, points, &enlarge));
+        }
     }
     if let Some(schedule) = volume.schedule.as_ref().filter(|schedule| schedule.is_overdue) {
         found.push(overdue(name, &schedule.every, volume.snapshots.is_some()));

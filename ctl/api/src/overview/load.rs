@@ -109,7 +109,9 @@ impl Meter {
                 // If a node did not answer, keep its previous reading for the next comparison.
                 self.last.extend(now.or(before).map(|reading| (key, reading)));
             }
-            loads.extend(Load::sum(parts).filter(|_| is_known).map(|load| (volume.id.clone(), load)));
+            if is_known {
+                loads.extend(Load::sum(parts).map(|load| (volume.id.clone(), load)));
+            }
         }
         loads
     }
@@ -118,7 +120,7 @@ impl Meter {
 impl TrafficSample {
     fn since(&self, before: &Self) -> Option<Load> {
         let seconds = self.at.saturating_duration_since(before.at).as_secs_f32();
-        Load::between(&before.traffic, &self.traffic, seconds).filter(|_| self.boot == before.boot)
+        if self.boot == before.boot { Load::between(&before.traffic, &self.traffic, seconds) } else { None }
     }
 }
 

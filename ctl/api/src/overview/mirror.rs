@@ -65,12 +65,13 @@ impl MirrorSummary {
             false => Flow::Out,
         };
         let unknown = if has_joined { "not known" } else { "not joined" };
+        let failure = if is_linked { None } else { view.link.failure.clone() };
         let detail = [
             view.unsent_bytes
                 .filter(|unsent| *unsent > 0)
                 .map(|unsent| format!("{} not sent", bytes(unsent))),
             view.refusal().or(view.trouble.as_ref()).cloned(),
-            view.link.failure.clone().filter(|_| !is_linked),
+            failure,
         ];
         Self {
             name: view.name.clone(),

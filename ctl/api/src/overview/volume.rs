@@ -142,7 +142,7 @@ impl ReplicaSummary {
             _ => (Severity::Warn, "away"),
         };
         let is_whole = matches!(state, "in sync" | "comparing" | "growing");
-        let lacks = view.dirty_bytes.filter(|_| !is_whole);
+        let lacks = if is_whole { None } else { view.dirty_bytes };
         let mut detail = Vec::from_iter(view.failure.clone());
         // The time left comes before the missing bytes, because a narrow terminal cuts the line off.
         detail.extend(view.resync.and_then(|resync| resync.eta_s).map(|eta| format!("{} left", span(eta))));

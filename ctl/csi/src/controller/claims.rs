@@ -89,12 +89,8 @@ fn provision(context: &Context, claim: &Claim) -> Result<()> {
     Usage::new(new.content, sharing(&modes), Vec::new())?;
     // The source of a finished clone may be gone.
     let made = context.storage.named(&name)?.filter(is_filled);
-    new.source = spec
-        .data_source_ref
-        .as_ref()
-        .filter(|_| made.is_none())
-        .map(|it| source(context, claim, it))
-        .transpose()?;
+    let reference = if made.is_none() { spec.data_source_ref.as_ref() } else { None };
+    new.source = reference.map(|it| source(context, claim, it)).transpose()?;
     if claim.has_finalizer(FINALIZER) {
         kube.check_current(claim)?;
     } else {
@@ -190,10 +186,8 @@ fn source(context: &Context, claim: &Claim, given: &Reference) -> Result<Source>
         let content = content.with_context(missing)?;
         let may_change =
             content.annotation("snapshot.storage.kubernetes.io/allow-volume-mode-change") == Some("true");
-        (
-            Source::Snapshot(content.status.snapshot_handle.with_context(missing)?),
-            content.spec.source_volume_mode.filter(|_| !may_change),
-        )
+        let mode = if may_change { None } else { content.spec.source_volume_mode };
+        (Source::Snapshot(content.status.snapshot_handle.with_context(missing)?), mode)
     };
     ensure!(mode.is_none_or(|mode| mode == claim.spec.volume_mode), "{kind} {name} has another volumeMode");
     Ok(source)

@@ -62,7 +62,8 @@ fn events(world: &World, status: &StatusView, has_quorum: bool) -> Vec<(About, S
     let mut all = Vec::new();
     let health = status.judged();
     let event = |about, it: &Finding| (about, reason(&it.kind), format!("{}. Next: {}", it.text, advice(it)));
-    let Some(stored) = world.storage.as_ref().filter(|_| has_quorum) else {
+    let storage = if has_quorum { world.storage.as_ref() } else { None };
+    let Some(stored) = storage else {
         // This node may be the one that is cut off, so it judges no other.
         let own = machines().filter(|it| names::node(it.name()) == status.asked).map(|it| About::of(&**it));
         let places = own.chain(world.claims.iter().filter(|it| waits(it)).map(|it| About::of(&**it)));

@@ -150,20 +150,22 @@ fn set_up(context: &Context) -> Result<()> {
         if let Some(zone) = zone.filter(|zone| node.zone.as_ref() != Some(zone)) {
             results.push(context.storage.change(NodeSet { nodes: nodes.clone(), zone }));
         }
-        for (pool, place) in context.pools.iter().filter(|_| node.reachable && word(node.kind) == DATA) {
-            if pools.get(pool).is_none_or(|on| !on.contains_key(&node.name)) {
-                let (dir, lvm) = if place.starts_with('/') {
-                    (Some(place.clone()), None)
-                } else {
-                    (None, Some(place.clone()))
-                };
-                results.push(context.storage.change(PoolAdd {
-                    pool: pool.clone(),
-                    nodes: nodes.clone(),
-                    dir,
-                    lvm,
-                    replaced: false,
-                }));
+        if node.reachable && word(node.kind) == DATA {
+            for (pool, place) in context.pools.iter() {
+                if pools.get(pool).is_none_or(|on| !on.contains_key(&node.name)) {
+                    let (dir, lvm) = if place.starts_with('/') {
+                        (Some(place.clone()), None)
+                    } else {
+                        (None, Some(place.clone()))
+                    };
+                    results.push(context.storage.change(PoolAdd {
+                        pool: pool.clone(),
+                        nodes: nodes.clone(),
+                        dir,
+                        lvm,
+                        replaced: false,
+                    }));
+                }
             }
         }
         if let Some(why) = results.into_iter().find_map(Result::err) {

@@ -81,7 +81,10 @@ pub(super) fn usage(capability: Option<&VolumeCapability>, file_system: Option<&
     match (&capability.block, &capability.mount) {
         (Some(_), None) => Usage::new(Content::Block, sharing, Vec::new()),
         (None, Some(mount)) => {
-            let word = file_system.filter(|_| mount.fs_type.is_empty()).unwrap_or(&mount.fs_type);
+            let word = match file_system {
+                Some(word) if mount.fs_type.is_empty() => word,
+                _ => &mount.fs_type,
+            };
             Usage::new(Content::of_file_system(word)?, sharing, mount.mount_flags.clone())
         }
         _ => Err(Fault::invalid("the volume capability must be for either block or mount")),

@@ -248,7 +248,7 @@ impl Stager {
 
     fn at(&self, id: &str, path: Option<&Path>) -> Result<Arc<Device>> {
         let is_there = path.is_none_or(|path| mounted(path).is_some() || path.exists());
-        let device = self.device(id).filter(|_| is_there);
+        let device = if is_there { self.device(id) } else { None };
         device.ok_or_else(|| Fault(Code::NotFound, format!("volume {id} is not in use there")))
     }
 
@@ -282,7 +282,8 @@ impl Stager {
         let is_raw = mapping.usage.content == Content::Block;
         let writes =
             !mapping.options.iter().chain(&mapping.usage.options).any(|it| it == "ro" || it == "--read-only");
-        let trouble = match mounted(path).filter(|_| !is_raw) {
+        let mount = if is_raw { None } else { mounted(path) };
+        let trouble = match mount {
             _ if mapping.has_ended => Some("this machine has lost the volume; delete the pod".into()),
             None if !is_raw => Some("the file system is not mounted; delete the pod".into()),
             Some(mount) if mount.read_only && writes => {
@@ -295,7 +296,11 @@ impl Stager {
                 .or(mapping.ungrown),
         };
         let bytes = mapping.path.and_then(|node| size_of(&node).ok()).unwrap_or(0);
-        Ok(Condition { bytes, file_system: rustix::fs::statvfs(path).ok().filter(|_| !is_raw), trouble })
+        Ok(Condition {
+            bytes,
+            file_system: if is_raw { None } else { rustix::fs::statvfs(path).ok() },
+            trouble,
+        })
     }
 }
 

@@ -244,10 +244,11 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
     let others = Vec::from_iter(grants.hosts().filter(is_in_the_way));
     let mut source = None;
     for host in &others {
-        let incoming = purpose
-            .incoming
-            .as_ref()
-            .filter(|_| !only_reads && source.is_none() && !grants.writers.is_empty());
+        let incoming = if !only_reads && source.is_none() && !grants.writers.is_empty() {
+            purpose.incoming.as_ref()
+        } else {
+            None
+        };
         match incoming {
             Some(Some(named)) if named == host => source = Some(host),
             Some(None) if others.len() == 1 => source = Some(host),

@@ -128,7 +128,10 @@ impl Slot {
     }
 
     fn sysfs(&self) -> Option<PathBuf> {
-        Some(Path::new("/sys/block").join(self.device().filter(|_| !self.is_unmapped())?.file_name()?))
+        if self.is_unmapped() {
+            return None;
+        }
+        Some(Path::new("/sys/block").join(self.device()?.file_name()?))
     }
 
     /// udev makes the link too, but later.
@@ -173,7 +176,8 @@ impl Slot {
         let sectors =
             self.sysfs().and_then(|at| fs::read_to_string(at.join("size")).ok()?.trim().parse::<u64>().ok());
         let said = fs::read_to_string(self.dir.join(SAID)).unwrap_or_default();
-        match said.strip_prefix("blkrepl: ").filter(|_| sectors.is_none()) {
+        let error = if sectors.is_none() { said.strip_prefix("blkrepl: ") } else { None };
+        match error {
             _ if sectors >= Some(bytes.div_ceil(512)) => Ok(()),
             Some(why) => Err(format!("cannot map {}: {why}", self.export).into()),
             None if self.connection().is_some_and(|it| it.outgrown) => {
@@ -204,7 +208,9 @@ impl Slot {
 
     /// Ends a stale device, and kills the guest that writes to it: that guest may run elsewhere by now.
     pub(super) fn fence(&self) -> Result<()> {
-        if let Some(disk) = self.sysfs().filter(|_| self.record().is_some_and(|it| !it.only_reads)) {
+        if let Some(disk) = self.sysfs()
+            && self.record().is_some_and(|it| !it.only_reads)
+        {
             for (pid, name) in users::openers(&Tree::with_holders(&disk), &mounts::everywhere()) {
                 tracing::warn!("this machine has lost {}, so process {pid} ({name}) is killed", self.export);
                 let _may_have_ended = node_dir::signal(pid, Signal::KILL);

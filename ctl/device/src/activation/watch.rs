@@ -153,7 +153,10 @@ fn fence_if_stale(admin: &Admin, slot: &Slot) -> Result<()> {
 pub fn stop_guests(export: &str) -> Result<()> {
     let slot = Slot::at(export);
     let begun = Instant::now();
-    let Some(record) = slot.record().filter(|_| shutdown::is_under_way()) else { return Ok(()) };
+    let Some(record) = slot.record() else { return Ok(()) };
+    if !shutdown::is_under_way() {
+        return Ok(());
+    }
     let mut asked = None::<Instant>;
     while !record.domains.is_empty() && slot.user().is_some() && begun.elapsed() < GUEST_TIMEOUT {
         if asked.is_none_or(|at| at.elapsed() >= BUTTON_INTERVAL) {

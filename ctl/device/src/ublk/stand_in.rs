@@ -24,7 +24,10 @@ const QUESTION_PACE: Pace = Pace { factor: 20, min: Duration::from_secs(4), max:
 pub fn keep_at_shutdown(name: &str) -> Result<()> {
     let id = device::parse_node(&format!("/dev/{name}"))?;
     let begun = Instant::now();
-    let Some(identity) = device::identity(id)?.filter(|_| shutdown::is_under_way()) else { return Ok(()) };
+    let Some(identity) = device::identity(id)? else { return Ok(()) };
+    if !shutdown::is_under_way() {
+        return Ok(());
+    }
     let unit = format!("blkrepl-unmap@{name}.service");
     let mut keeper = None::<Child>;
     let has_stopped = || {

@@ -160,8 +160,8 @@ fn place_of(
     let Some(at) = disks.iter().position(|disk| is_it(disk)) else { return Ok(None) };
     let is_new = |what: &str| FilesError::Drbd(format!("the output of `drbdadm {what}` is not understood"));
     let minors = ask("sh-minor", "all")?;
-    let minor =
-        minors.get(at).filter(|_| minors.len() == disks.len()).ok_or_else(|| is_new("sh-minor all"))?;
+    let minor = if minors.len() == disks.len() { minors.get(at) } else { None };
+    let minor = minor.ok_or_else(|| is_new("sh-minor all"))?;
     let one = |what: &str| match &ask(what, &format!("minor-{minor}"))?[..] {
         [line] => Ok(line.clone()),
         _ => Err(is_new(what)),

@@ -42,7 +42,10 @@ pub fn check_own(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Re
     // Without metadata the disk's identity is unknown. A regular file's path, unlike a device's, does not lead to
     // another file after a reboot.
     let own = blkrepl_storage::superblock_of(&place.paths).ok().filter(|found| found.volume == volume);
-    let Some(superblock) = own.filter(|_| !data.is_file()) else { return Ok(()) };
+    let Some(superblock) = own else { return Ok(()) };
+    if data.is_file() {
+        return Ok(());
+    }
     let now = blkrepl_storage::data_path_now(data, &superblock, &inspect::places(neighbours));
     let now = now.map_err(|error| FilesError::Unfit(error.to_string()))?;
     if now == *data {

@@ -39,7 +39,9 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
     // A removal forgets the write count first. So while the count is there, a missing file has not been removed here.
     let is_late = |path: &&PathBuf| is_missing(path) && path.parent() != place.given.path().parent();
     let late = [meta].into_iter().chain((!place.is_given).then_some(data)).find(is_late);
-    if let Some(late) = late.filter(|_| place.write_count.read(volume).is_some()) {
+    if let Some(late) = late
+        && place.write_count.read(volume).is_some()
+    {
         return Err(FilesError::Pool(format!("there is no {}; mount its file system", late.display())));
     }
     let found = superblock_at(place)?;

@@ -56,7 +56,9 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         let found = fs::metadata(path).ok();
         if found.as_ref().is_some_and(|found| found.file_type().is_block_device()) {
             taken.insert(path.as_os_str(), *size);
-        } else if let Some(dir) = path.parent().filter(|_| !blkrepl_storage::names_device(path)) {
+        } else if let Some(dir) = path.parent()
+            && !blkrepl_storage::names_device(path)
+        {
             let has = found.map(|found| found.blocks().saturating_mul(512));
             taken.extend(has.map(|has| (path.as_os_str(), has)));
             let sum: &mut u64 = promised.entry(device_of(dir)).or_default();

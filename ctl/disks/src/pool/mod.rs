@@ -213,7 +213,9 @@ impl SitedReplica {
             let failed = |source| FilesError::Replace { path: place.given.path().into(), source };
             place.give_to(self.volume).map_err(failed)?;
         }
-        if let Some(Backing::Dir(dir)) = self.site.backing().filter(|_| !data.exists()) {
+        if let Some(Backing::Dir(dir)) = self.site.backing()
+            && !data.exists()
+        {
             dir::check(dir)?;
         }
         let Some((group, thin)) = self.lvm() else { return Ok(Provided::Recorded) };

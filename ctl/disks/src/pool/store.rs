@@ -32,9 +32,12 @@ impl SitedReplica {
         let free = if thin.is_none() { free.saturating_sub(replica_size) } else { free };
         let available = free.saturating_add(taken);
         let thick = StoreRoom::shared(self.store_path(), available, 0, format!("extend {group}"));
-        let Some(thin) = thin.filter(|_| found.is_none_or(lvm::LogicalVolume::is_thin)) else {
+        let Some(thin) = thin else {
             return Ok(thick);
         };
+        if !found.is_none_or(lvm::LogicalVolume::is_thin) {
+            return Ok(thick);
+        }
         let room = lvm::room(group, Some(thin), &all)?;
         let available = room.free_bytes.saturating_add(taken);
         let advice = format!("extend {group}/{thin}");
@@ -62,7 +65,8 @@ impl SitedReplica {
             Some(found) => lvm::make_ready(group, found, is_block_device(&path), len)?,
             None => {
                 let fits = thin.is_none() || lvm::room(group, None, &all)?.free_bytes >= len;
-                lvm::create(group, thin.filter(|_| !fits), &all, &name, &self.tag(), len)?;
+                let thin = if fits { None } else { thin };
+                lvm::create(group, thin, &all, &name, &self.tag(), len)?;
             }
         }
         appeared(&path)

@@ -287,13 +287,14 @@ impl Checker<'_> {
 
     fn tls(&self, given: Option<TlsConfig>, listen: &RawListen) -> Result<TlsConfig, ConfigError> {
         let tls = given.unwrap_or_else(TlsConfig::absent);
-        let nbd = listen.nbd_tcp.as_ref().filter(|_| tls.nbd != NbdTls::Require);
+        let nbd = if tls.nbd == NbdTls::Require { None } else { listen.nbd_tcp.as_ref() };
         let plain = [
             ("listen.nbd_tcp", nbd, "set `nbd = \"require\"`"),
             ("listen.http", listen.http.as_ref(), "use 127.0.0.1"),
         ];
         for (key, address, other_way) in plain {
-            if let Some(address) = address.filter(|_| !tls.insecure)
+            if let Some(address) = address
+                && !tls.insecure
                 && !is_loopback(self.addr(key, address)?.host())
             {
                 let problem = format!(

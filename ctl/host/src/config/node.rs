@@ -144,7 +144,11 @@ impl NodeConfig {
             control: founder.control.to_string(),
             peer: founder.peer.to_string(),
             nbd: founder.nbd.clone(),
-            second: self.second.clone().filter(|_| founder.id == self.id).unwrap_or_default(),
+            second: if founder.id == self.id {
+                self.second.clone().unwrap_or_default()
+            } else {
+                Default::default()
+            },
         }
     }
 

@@ -41,7 +41,7 @@ impl Repeats {
         if now.duration_since(seen.last) >= FORGET_TIMEOUT {
             *seen = new(seen.held_back);
         }
-        seen.count = seen.count + 1;
+        seen.count += 1;
         seen.last = now;
         if seen.count > UNSUPPRESSED_MAX {
             if now.duration_since(seen.logged) < seen.pause {

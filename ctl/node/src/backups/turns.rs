@@ -157,7 +157,7 @@ async fn turn(cluster: &Arc<Cluster>, name: &str, begun: u64) -> bool {
         }
     }
     failures.iter().for_each(|why| tracing::warn!("backup plan {name} has failed on {why}"));
-    let why = failures.first().filter(|_| !has_worked).map(|why| format!("no node can; {why}"));
+    let why = if has_worked { None } else { failures.first().map(|why| format!("no node can; {why}")) };
     let state = cluster.state();
     let why = why.as_deref().map(blkrepl_cluster::service::short_line);
     let known = state.plans.by_name.get(name).and_then(|plan| Some(plan.trouble.as_ref()?.why.clone()));

@@ -169,7 +169,9 @@ impl Attachments {
     pub(crate) fn dismiss(&self, volume: VolumeId, client: &str) -> bool {
         let keys = self.of(volume, |connected| connected.dismiss(client, Instant::now()));
         let any = !keys.is_empty();
-        if let Some(handle) = self.volumes.handle(volume).filter(|_| any) {
+        if let Some(handle) = self.volumes.handle(volume)
+            && any
+        {
             handle.end_clients(keys);
         }
         any
@@ -273,7 +275,8 @@ impl Admission for Ticket {
         // Connections are revoked on this same thread. So a revocation has either happened before this check, or comes
         // after the reactor has got the connection, and can close it there.
         let serves = !attachments.cluster.is_stopping() && attachments.connection(volume, key).is_some();
-        let Some(handle) = attachments.volumes.handle(volume).filter(|_| serves) else {
+        let handle = if serves { attachments.volumes.handle(volume) } else { None };
+        let Some(handle) = handle else {
             // Dropping the connection closes it. When the client reconnects, it learns which node serves the volume.
             return tracing::debug!(peer = client.peer, "the volume went away");
         };
@@ -543,7 +546,7 @@ fn judge(
         let tenure = connected.tenure(record, session, applicant.tenure);
         // Data cached in an earlier tenure is stale, whichever client has the volume now. Clients of a shared volume
         // have to handle that themselves.
-        let named = tenure.filter(|_| !record.shared);
+        let named = if record.shared { None } else { tenure };
         if let Some(why) = named.and_then(|mine| record.outlived(&client, mine)) {
             return Err(Turned::Away(ExportRefusal::Tenure(why)));
         }
@@ -577,7 +580,7 @@ fn mirror_bars(state: &ClusterState, record: &VolumeRecord, client: &str, return
         && record.lets_in(client)
         && role.keeps_writers()
         && (returns || role != Role::Superseded);
-    state.mirror_bars(record.id).filter(|_| !stays)
+    if stays { None } else { state.mirror_bars(record.id) }
 }
 
 /// True if the client was the last to write to the volume, or has a client certificate. Such a client is attached at
@@ -742,7 +745,7 @@ fn attach_op(
     writes: bool,
 ) -> ClusterOp {
     let counted = record.tenure.is_some();
-    let tenure = tenure.filter(|_| counted);
+    let tenure = if counted { tenure } else { None };
     let writes = writes && counted;
     ClusterOp::Attach { volume: record.id, client: client.to_owned(), by, tenure, writes }
 }

@@ -256,7 +256,7 @@ impl Exports for NodeExports {
     fn tls(&self, peer: ClientOrigin) -> TlsPolicy {
         let config = self.trust.config();
         TlsPolicy {
-            identity: self.trust.identity().filter(|_| config.nbd != NbdTls::Off),
+            identity: if config.nbd == NbdTls::Off { None } else { self.trust.identity() },
             required: peer.elsewhere().is_some() && !config.admits_plain_clients(),
         }
     }
@@ -345,7 +345,7 @@ impl Exports for NodeExports {
         Ok(placed
             .map(|n| ReplicaAddress {
                 address: n.addrs.nbd.clone(),
-                fallback: n.addrs.other(&n.addrs.nbd).filter(|_| keeps_its_name),
+                fallback: if keeps_its_name { n.addrs.other(&n.addrs.nbd) } else { None },
                 primary: is_primary(n.id),
             })
             .collect())

@@ -109,11 +109,7 @@ fn entry(event: EventRecord) -> Option<Entry> {
         EventKind::RollbackIncomplete => EntryKind::RollbackIncomplete,
         _ => return None,
     };
-    let name = event
-        .data
-        .get("user")
-        .and_then(|user| user.as_str())
-        .map(str::to_owned)
-        .or(event.volume.filter(|_| !matches!(kind, EntryKind::Command | EntryKind::Stopping)));
+    let volume = if matches!(kind, EntryKind::Command | EntryKind::Stopping) { None } else { event.volume };
+    let name = event.data.get("user").and_then(|user| user.as_str()).map(str::to_owned).or(volume);
     Some(Entry { time_ms: event.time_ms, kind, node: event.node, name, text: event.text }.trimmed())
 }

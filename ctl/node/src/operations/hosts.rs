@@ -95,8 +95,10 @@ pub(crate) fn heard(ops: &Operations) -> HeardHosts {
     let table = lock(&ops.heartbeats.0);
     let listens = leads && table.listened.is_some_and(|then| then.elapsed() <= GAP_MAX);
     let age = |then: &Instant| u64::try_from(then.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let quiet_ms =
-        table.heard.iter().filter(|_| listens).map(|(name, then)| (name.clone(), age(then))).collect();
+    let mut quiet_ms = BTreeMap::new();
+    if listens {
+        quiet_ms.extend(table.heard.iter().map(|(name, then)| (name.clone(), age(then))));
+    }
     HeardHosts { has_quorum, leads, quiet_ms }
 }
 

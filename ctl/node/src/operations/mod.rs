@@ -145,7 +145,7 @@ impl Operations {
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),
             clients: self.clients.as_ref().map(|clients| clients.counts()).unwrap_or_default(),
-            flush_ms: u64::try_from(flush.as_millis()).ok().filter(|_| !flush.is_zero()),
+            flush_ms: if flush.is_zero() { None } else { u64::try_from(flush.as_millis()).ok() },
             tls: Some(self.trust.view()),
             refusals: self.trust.refusals.counts(),
             routes: self.cluster.paths.views(),

@@ -154,7 +154,7 @@ pub(crate) fn remark(state: &ClusterState, mut done: Done) -> Done {
 /// Fails if maintenance mode keeps a service from leaving the node `from`.
 pub(crate) fn check_may_leave(state: &ClusterState, from: NodeId) -> Result<(), Refusal> {
     let has_to_move = state.services.runs_on(from).any(|(_, service, _)| service.only_on.is_none());
-    let refusal = state.services.check_no_maintenance().err().filter(|_| has_to_move);
+    let refusal = if has_to_move { state.services.check_no_maintenance().err() } else { None };
     refusal.map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why.to_string())))
 }
 

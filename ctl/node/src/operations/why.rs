@@ -40,7 +40,7 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
     // `Case::new` below reads the state again, because changes that the answers show may have been applied here
     // meanwhile.
     let has_lease = answers.values().any(|standing| standing.has_lease == Some(true));
-    let hint = witness_may_be_ahead(&state, |id| answers.contains_key(&id)).filter(|_| !has_lease);
+    let hint = if has_lease { None } else { witness_may_be_ahead(&state, |id| answers.contains_key(&id)) };
     let mut case =
         explain::Case::new(&ops.state(), ops.cluster.control.settled_voters(), ops.config.id, answers);
     case.narrow_to(id);

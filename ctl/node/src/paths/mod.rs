@@ -54,7 +54,10 @@ impl Paths {
             let is_out = matches!(unused.state, PathState::Down | PathState::Returning);
             is_out && host_of(&unused.address) == host_of(nbd)
         });
-        addrs.other(nbd).filter(|_| is_dead).unwrap_or_else(|| nbd.clone())
+        match addrs.other(nbd) {
+            Some(other) if is_dead => other,
+            _ => nbd.clone(),
+        }
     }
 
     /// The routes, for `status`.

@@ -105,10 +105,10 @@ impl DialerState {
                     self.hand_over(established, socket, &chosen.address);
                     pause = REDIAL_INTERVAL_MIN;
                     refused = None;
-                    let successor = copy.as_ref().filter(|_| replaces);
+                    let successor = if replaces { copy.as_ref() } else { None };
                     replaces = tokio::select! {
                         () = end_of_session(&lost, successor) => false,
-                        () = self.end_when_secured(copy.as_ref().filter(|_| is_plain)) => false,
+                        () = self.end_when_secured(if is_plain { copy.as_ref() } else { None }) => false,
                         () = chosen.outdated() => true,
                     };
                     if !replaces {
@@ -123,7 +123,7 @@ impl DialerState {
                         DialError::Unanswered(news) => news,
                         DialError::Refused(why) => {
                             refused = Some(why);
-                            refused.clone().filter(|_| refused != before)
+                            if refused == before { None } else { refused.clone() }
                         }
                     };
                     if let Some(reason) = news {

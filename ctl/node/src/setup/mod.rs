@@ -106,11 +106,11 @@ struct Listen {
 /// Renders the config file of a new node. `tls`: whether the cluster uses TLS.
 fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> anyhow::Result<String> {
     let dir = std::path::absolute(site.dir)?;
-    let [control, peer, nbd] =
-        PORTS.map(|port| match every_address(site.listen).filter(|_| site.advertise.is_some()) {
-            Some(ip) => Ok(SocketAddr::new(ip, port).to_string()),
-            None => Address::on(site.listen, port).map(|address| address.to_string()),
-        });
+    let wildcard = if site.advertise.is_some() { every_address(site.listen) } else { None };
+    let [control, peer, nbd] = PORTS.map(|port| match wildcard {
+        Some(ip) => Ok(SocketAddr::new(ip, port).to_string()),
+        None => Address::on(site.listen, port).map(|address| address.to_string()),
+    });
     let advertise = site.advertise.map(|host| Address::on(host, PORTS[0])).transpose()?;
     let second = site.second.map(|host| Address::on(host, PORTS[0])).transpose()?;
     // A node with its own directory keeps its sockets there too, because another node may have the default paths.
@@ -309,7 +309,8 @@ pub fn join(token: &Token, site: &Site<'_>, key: Option<&Key>) -> anyhow::Result
         failed => failed,
     }?;
     if let Some(key) = key
-        .filter(|_| !keys.dir().join(blkrepl_tls::CA_KEY).exists() && join::is_unused(&config.dir, config.id))
+        && !keys.dir().join(blkrepl_tls::CA_KEY).exists()
+        && join::is_unused(&config.dir, config.id)
     {
         keys.set_key(key)?;
     }

@@ -71,7 +71,9 @@ pub(super) fn forget(config: &NodeConfig) -> Result<()> {
         return Ok(());
     }
     durable::remove(&file).with_context(|| format!("cannot remove {}", file.display()))?;
-    if let Some(dir) = file.parent().filter(|_| unit::is_for(&config.file)) {
+    if let Some(dir) = file.parent()
+        && unit::is_for(&config.file)
+    {
         fs::remove_dir(dir)
             .or_else(|e| if e.kind() == ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(e) })?;
         unit::systemctl(&["daemon-reload"])?;

@@ -127,7 +127,9 @@ impl Volumes {
         let mut slots = self.lock();
         slots.remove(&id);
         let record = state.volumes.get(&id).filter(|v| v.replica(self.cluster.config.id).is_some());
-        if let Some(record) = record.filter(|_| self.may_open(&state)) {
+        if let Some(record) = record
+            && self.may_open(&state)
+        {
             self.begin_opening(&mut slots, record);
         }
     }

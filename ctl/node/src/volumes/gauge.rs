@@ -68,7 +68,7 @@ impl Volumes {
                 let replica = Occupant { volume: id, size, path, pool, is_store: false, is_open };
                 let store = volume.geometry.store().map(|store| {
                     let place = this.store_place(&state, volume, Neighbours::default());
-                    let pool = replica.pool.clone().filter(|_| place.is_pooled());
+                    let pool = if place.is_pooled() { replica.pool.clone() } else { None };
                     Occupant {
                         volume: id,
                         size: store.size,

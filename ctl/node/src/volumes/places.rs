@@ -71,7 +71,9 @@ impl Places {
             entry.is_some()
         };
         let found = Arc::new(Neighbour { name: volume.name.clone(), place: look_up(config, volume) });
-        if let Some(entry) = lock(&self.0).open.get_mut(&volume.id).filter(|_| is_pinned) {
+        if let Some(entry) = lock(&self.0).open.get_mut(&volume.id)
+            && is_pinned
+        {
             *entry = Some((config, Arc::clone(&found)));
         }
         found

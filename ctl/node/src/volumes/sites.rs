@@ -137,7 +137,7 @@ impl Volumes {
         let id = new.id;
         let size = new.geometry.size();
         self.in_turn(move |this, state| {
-            let replica = this.sited(state, id).filter(|_| !state.volumes.contains_key(&id));
+            let replica = if state.volumes.contains_key(&id) { None } else { this.sited(state, id) };
             let replica = replica.ok_or_else(|| FilesError::Unfit("this creation was given up".into()))?;
             let provided = replica.provide(&this.cluster.config, size, false)?;
             if provided == Provided::Nothing {
@@ -214,7 +214,10 @@ impl Volumes {
     pub(super) async fn may_be_last_copy(&self, volume: VolumeId) -> bool {
         let state = self.cluster.state();
         let is_left = state.pools.leftover(volume, self.cluster.config.id).is_some();
-        let Some(record) = state.volumes.get(&volume).filter(|_| is_left) else { return false };
+        let Some(record) = state.volumes.get(&volume) else { return false };
+        if !is_left {
+            return false;
+        }
         let is_good =
             |status: &ReplicaStatus| status.failure.is_none() && (status.serving || record.primary.is_none());
         for member in &record.in_sync {

@@ -35,8 +35,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             ));
         }
     }
-    let on =
-        wanted.requires_backups.or(now.requires_backups.filter(|_| !draft.options.deletes)) == Some(true);
+    let required = if draft.options.deletes { None } else { now.requires_backups };
+    let on = wanted.requires_backups.or(required) == Some(true);
     draft.target.requires_backups = on.then_some(true);
     if draft.target.requires_backups != now.requires_backups {
         draft.need_level(&["health"], Level::PLANS);

@@ -52,7 +52,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         let request = ClientAdd {
             client: name.clone(),
             volumes: if replace { BTreeMap::new() } else { new.volumes.clone() },
-            valid_s: new.expires.filter(|_| !replace).map(|end| end.saturating_sub(wall_ms() / 1000)),
+            valid_s: if replace { None } else { new.expires.map(|end| end.saturating_sub(wall_ms() / 1000)) },
             replace,
             role: new.role,
             public_key: None,

@@ -70,10 +70,9 @@ fn plan_one(draft: &mut Draft<'_>, name: &str, old: Option<&Mirror>, mut new: Mi
     let path = ["mirror", name];
     let regroups = old.is_none_or(|old| (&old.service, &old.volumes) != (&service, &volumes));
     draft.need_level(&path, if regroups && old.is_some() { Level::MIRROR_CARE } else { Level::MIRRORS });
-    service
-        .iter()
-        .filter(|_| regroups)
-        .for_each(|service| draft.need_service(&["mirror", name, "service"], service));
+    if regroups && let Some(service) = &service {
+        draft.need_service(&["mirror", name, "service"], service);
+    }
     volumes.iter().for_each(|volume| draft.need_volume(&["mirror", name, "volumes"], volume));
     let settings =
         MirrorSettings { alert_after_s, rate: (rate > 0).then_some(rate), ..MirrorSettings::every(every_s) };
@@ -87,7 +86,7 @@ fn plan_one(draft: &mut Draft<'_>, name: &str, old: Option<&Mirror>, mut new: Mi
         ));
     } else if old != Some(&new) {
         let volumes = (regroups && service.is_none()).then_some(volumes);
-        let service = service.filter(|_| regroups);
+        let service = if regroups { service } else { None };
         let every_s = Some(every_s);
         let rate = Some(rate);
         draft.step(Step::Change(

@@ -36,7 +36,8 @@ fn completed(draft: &mut Draft<'_>, mut new: Settings, mut old: Settings) -> Opt
             lacking.extend(old.is_none().then_some(key));
             *new = old.take().or_else(|| Some(Secret("https://localhost/".into())));
         } else if new.is_none() && key == "smtp_password" {
-            *new = old.take().filter(|_| has_login);
+            let previous = old.take();
+            *new = if has_login { previous } else { None };
         } else if new.is_none() && old.is_some() && same_webhook && !draft.options.deletes {
             draft.plan.report.kept.push(format!("{key} of the notifications"));
             *new = old.take();

@@ -74,7 +74,9 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         }
         let services = || draft.target.services.values().flat_map(|service| &service.spec.volumes);
         let unused = volumes.iter().find(|volume| services().all(|used| used.name != **volume));
-        if let Some(volume) = unused.filter(|_| new.freeze) {
+        if let Some(volume) = unused
+            && new.freeze
+        {
             draft.places.wrong(&path, format!("`freeze` needs a service that uses volume {volume}"));
         }
         if now.get(first).is_some_and(|old| old.keep != new.keep) {

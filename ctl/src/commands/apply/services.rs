@@ -95,8 +95,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
     starts.extend(
         target.iter().filter(|(name, new)| !new.stopped && !now.contains_key(*name)).map(|s| s.0.clone()),
     );
-    if let Some(name) =
-        stops.iter().chain(&starts).next().filter(|_| draft.present.status.maintenance.is_some())
+    if let Some(name) = stops.iter().chain(&starts).next()
+        && draft.present.status.maintenance.is_some()
     {
         draft.hold_back(format!(
             "maintenance mode is on, and service {name} would have to stop or start; `blkrepl maintenance off` ends \

@@ -138,7 +138,9 @@ impl Change {
                 .iter()
                 .find(|it| it.name == name && !it.volumes.is_empty())
                 .map(|_| name.into());
-            plan.volumes.extend(status.volume(name).filter(|_| plan.service.is_none()).map(|_| name.into()));
+            if plan.service.is_none() && status.volume(name).is_some() {
+                plan.volumes.push(name.into());
+            }
             let advice =
                 format!("no service or volume is named '{name}'; add --service, --volumes or --label");
             ensure!(plan.service.is_some() || !plan.volumes.is_empty(), Refusal::invalid(advice));

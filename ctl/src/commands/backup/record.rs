@@ -117,25 +117,28 @@ impl<'a> Record<'a> {
         let above =
             Path::new(place).ancestors().find_map(|above| above.canonicalize().ok()).unwrap_or_default();
         let mount = mounts::at(&mounts::own(), &above).map(|mount| mount.at.display().to_string());
-        for volume in self.volumes.iter().filter(|_| is_absent) {
-            let Some(known) = self.known(volume).filter(|known| known.holding.directory.is_some()) else {
-                continue;
-            };
-            if let Some(plan) = &known.plan {
-                bail!(
-                    "{place} lacks the backups of plan {plan}; mount it, or see what `blkrepl backup run {plan}` says"
-                );
-            }
-            // Nodes that do not share the directory each begin their own, and so may a command by hand.
-            let was_here =
-                known.seen_by.contains(&self.status.asked) && (is_regular || known.runs.interval_s.is_some());
-            if was_here || known.holding.mount != mount {
-                bail!(
-                    "{place} had backups, and has none now; mount it, or to start again type `blkrepl backup forget \
-                     {} --to {}`",
-                    volume.name,
-                    quoted(place)
-                );
+        if is_absent {
+            for volume in self.volumes.iter() {
+                let Some(known) = self.known(volume).filter(|known| known.holding.directory.is_some()) else {
+                    continue;
+                };
+                if let Some(plan) = &known.plan {
+                    bail!(
+                        "{place} lacks the backups of plan {plan}; mount it, or see what `blkrepl backup run \
+                         {plan}` says"
+                    );
+                }
+                // Nodes that do not share the directory each begin their own, and so may a command by hand.
+                let was_here = known.seen_by.contains(&self.status.asked)
+                    && (is_regular || known.runs.interval_s.is_some());
+                if was_here || known.holding.mount != mount {
+                    bail!(
+                        "{place} had backups, and has none now; mount it, or to start again type `blkrepl backup \
+                         forget {} --to {}`",
+                        volume.name,
+                        quoted(place)
+                    );
+                }
             }
         }
         Ok(())
@@ -212,17 +215,21 @@ impl<'a> Record<'a> {
             return;
         }
         let mut news = Vec::new();
-        for volume in self.volumes.iter().filter(|_| self.status.feature_level >= Level::PLANS.into()) {
-            let mut holding = survey.holding(&volume.id);
-            // A timer may have several disks at one path in turn.
-            if let Some(TargetStatus { plan: Some(_), holding: known, .. }) = self.known(volume) {
-                let is_other =
-                    known.count > 0 && known.directory.is_some() && known.directory != holding.directory;
-                holding.has_vanished = is_other || known.has_vanished && findings.is_none();
-                holding.damage = holding.damage.or(holding.has_vanished.then(|| VANISHED.into()));
-            }
-            if self.told.borrow_mut().insert(volume.id.clone(), holding.clone()).as_ref() != Some(&holding) {
-                news.push((volume.id.clone(), holding));
+        if self.status.feature_level >= Level::PLANS.into() {
+            for volume in self.volumes.iter() {
+                let mut holding = survey.holding(&volume.id);
+                // A timer may have several disks at one path in turn.
+                if let Some(TargetStatus { plan: Some(_), holding: known, .. }) = self.known(volume) {
+                    let is_other =
+                        known.count > 0 && known.directory.is_some() && known.directory != holding.directory;
+                    holding.has_vanished = is_other || known.has_vanished && findings.is_none();
+                    holding.damage = holding.damage.or(holding.has_vanished.then(|| VANISHED.into()));
+                }
+                if self.told.borrow_mut().insert(volume.id.clone(), holding.clone()).as_ref()
+                    != Some(&holding)
+                {
+                    news.push((volume.id.clone(), holding));
+                }
             }
         }
         for holdings in news.chunks(HOLDINGS_MAX) {

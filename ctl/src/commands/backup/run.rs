@@ -138,7 +138,7 @@ impl BackupRunArgs {
             interrupt,
             volumes: find_volumes(&status, &group.volumes)?,
             to,
-            keep: settings.keep.as_ref().filter(|_| self.job.is_some()),
+            keep: if self.job.is_some() { settings.keep.as_ref() } else { None },
             wish: Wish { is_full: self.full, full_every_s: settings.full_every_s },
             options: Options { compresses: !settings.no_compress, rate: settings.rate },
             every_s: self.job.is_some().then(|| settings.interval()),

@@ -100,7 +100,9 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let key =
         public_key.as_deref().map(PublicKey::from_pem).transpose()?.map(|key| key.fingerprint().to_string());
     let was_cut_short = files::unfinished(&dir).as_ref() == Some(name);
-    if let Some(client) = old.as_ref().filter(|_| args.if_missing || was_cut_short && !args.replace) {
+    if let Some(client) = old.as_ref()
+        && (args.if_missing || was_cut_short && !args.replace)
+    {
         let mut found = Differences::default();
         for volume in args.volume.iter().map(|volume| volume.trim()) {
             let text = |access: Option<&Access>| access.map_or("none".into(), word);

@@ -164,7 +164,7 @@ impl Volume {
             |pool: &String| !pool.starts_with('/') && replicas.values().all(|p| p.as_ref() == Some(pool));
         let pool = replicas.values().next().cloned().flatten().filter(is_common);
         let placed = replicas.iter().filter_map(|(node, place)| Some((node.clone(), place.clone()?)));
-        let storage = placed.filter(|_| pool.is_none()).collect();
+        let storage = if pool.is_none() { placed.collect() } else { BTreeMap::new() };
         Self { replicas: replicas.into_keys().collect(), copies: None, pool, storage, ..self }
     }
 }

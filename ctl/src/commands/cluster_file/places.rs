@@ -33,7 +33,9 @@ impl Places {
     pub(super) fn learn(&mut self, above: &[String], table: &DeTable<'_>) {
         for (key, value) in table {
             let path = [above, &[key.get_ref().to_string()]].concat();
-            if let Some(below) = value.get_ref().as_table().filter(|_| path.len() < DEPTH_MAX) {
+            if let Some(below) = value.get_ref().as_table()
+                && path.len() < DEPTH_MAX
+            {
                 self.learn(&path, below);
             }
             self.offsets.insert(path, key.span().start);

@@ -169,7 +169,7 @@ pub(super) fn names(value: &Value) -> anyhow::Result<Vec<String>> {
 /// A time in milliseconds. A bare number is refused: `volume set` counts milliseconds, and a service seconds.
 fn time(value: &Value) -> anyhow::Result<u64> {
     let has_unit = text(value).parse::<f64>().is_err();
-    let ms = millis(0..=u64::MAX)(&text(value)).ok().filter(|_| has_unit);
+    let ms = if has_unit { millis(0..=u64::MAX)(&text(value)).ok() } else { None };
     ms.context("write a time with its unit, such as \"500ms\" or \"2s\"")
 }
 

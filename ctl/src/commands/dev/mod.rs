@@ -167,7 +167,8 @@ impl DevCluster {
     /// nodes keep running, so the supervisor does too, and retries.
     fn try_refresh(&mut self, told: &mut Option<String>) {
         let error = self.refresh().err().map(|error| format!("{error:#}"));
-        if let Some(error) = error.as_ref().filter(|_| error != *told) {
+        let news = if error == *told { None } else { error.as_ref() };
+        if let Some(error) = news {
             console::err(format_args!("blkrepl dev: {error}"));
         }
         *told = error;
@@ -310,7 +311,7 @@ fn watch_service(admins: Vec<PathBuf>, volume: String, size: Arc<AtomicU64>, int
             let view = view.and_then(|view| view.volumes.into_iter().find(|v| v.name == volume));
             // Keep the largest size seen: a volume only grows, and the answering node may be behind.
             size.fetch_max(view.as_ref().map_or(0, |v| v.size), Ordering::Relaxed);
-            let now = view.and_then(|v| v.primary.filter(|_| v.serving));
+            let now = view.and_then(|v| if v.serving { v.primary } else { None });
             if now != served_by && !interrupt.is_set() {
                 match &now {
                     Some(node) => console::out(format_args!("{node} serves {volume}")),

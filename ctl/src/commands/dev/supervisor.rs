@@ -194,11 +194,11 @@ impl NodeProcesses {
             pid: self.pid(index),
             nbd_unix: data
                 .then(|| format!("nbd+unix:///{}?socket={}", self.volume, config.nbd_unix.display())),
-            nbd_tcp: config
-                .nbd_tcp
-                .as_ref()
-                .filter(|_| data)
-                .map(|addr| format!("nbd://{addr}/{}", self.volume)),
+            nbd_tcp: if data {
+                config.nbd_tcp.as_ref().map(|addr| format!("nbd://{addr}/{}", self.volume))
+            } else {
+                None
+            },
             admin: config.admin.clone(),
             config: config.file.clone(),
             data: data.then_some(data_path),

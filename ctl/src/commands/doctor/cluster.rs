@@ -41,9 +41,11 @@ fn presence(survey: &Survey, found: &mut Findings) {
     let start = "start the node there, or repair the network; `blkrepl doctor` on its machine tells more";
     let upgrade = "install the release of the other nodes there, and restart it (docs/how-to/upgrading.md)";
     // The finding of `health` says all about a node that has joined and is not reached.
-    for missing in survey.status.missing.iter().filter(|_| survey.status.unreached().is_none()) {
-        let text = format!("the cluster cannot form: not found at {} ({})", missing.control, missing.why);
-        found.of(&missing.node, |found| found.problem(Subject::Nodes, text, start));
+    if survey.status.unreached().is_none() {
+        for missing in survey.status.missing.iter() {
+            let text = format!("the cluster cannot form: not found at {} ({})", missing.control, missing.why);
+            found.of(&missing.node, |found| found.problem(Subject::Nodes, text, start));
+        }
     }
     for (name, why) in &survey.unexamined {
         let refused = survey.status.nodes.iter().find(|n| n.name == *name).and_then(|n| n.refused.as_ref());
@@ -127,16 +129,18 @@ fn tls(survey: &Survey, found: &mut Findings) {
             "`blkrepl secure --local-users` changes that",
         );
     }
-    for node in status.nodes.iter().filter(|_| status.tls.on) {
-        if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {
-            let text = format!("serves other machines without TLS: {}", tls.insecure.join(", "));
-            // Only a note: Prometheus needs the HTTP listener, which exposes no volume data.
-            let (severity, fix) = if tls.insecure == ["listen.http"] {
-                (Severity::Note, "let only your monitoring and your operators reach that port")
-            } else {
-                (Severity::Warning, "set `nbd = \"require\"` in [tls] (docs/how-to/security.md)")
-            };
-            found.of(&node.name, |found| found.add(severity, Subject::Tls, text, fix));
+    if status.tls.on {
+        for node in status.nodes.iter() {
+            if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {
+                let text = format!("serves other machines without TLS: {}", tls.insecure.join(", "));
+                // Only a note: Prometheus needs the HTTP listener, which exposes no volume data.
+                let (severity, fix) = if tls.insecure == ["listen.http"] {
+                    (Severity::Note, "let only your monitoring and your operators reach that port")
+                } else {
+                    (Severity::Warning, "set `nbd = \"require\"` in [tls] (docs/how-to/security.md)")
+                };
+                found.of(&node.name, |found| found.add(severity, Subject::Tls, text, fix));
+            }
         }
     }
 }
@@ -243,7 +247,9 @@ fn link(survey: &Survey, from: &Facts, link: &LinkFacts, found: &mut Findings) {
     let other = survey.nodes.iter().find(|facts| facts.node == *to);
     let is_silent = matches!(survey.unexamined.get(to), Some(Unexamined::Silent(_)));
     let has_other_path = from.links.iter().any(|other| other.to == *to && other.error.is_none());
-    if let Some(why) = link.error.as_ref().filter(|_| has_other_path) {
+    if let Some(why) = link.error.as_ref()
+        && has_other_path
+    {
         let text = format!("cannot connect to {to} at {address}, so only its other address is left: {why}");
         // A node with one address may well be on only one of the two networks.
         if survey.status.nodes.iter().any(|node| node.name == from.node && node.second.is_some()) {
@@ -251,7 +257,9 @@ fn link(survey: &Survey, from: &Facts, link: &LinkFacts, found: &mut Findings) {
         } else {
             found.note(Subject::Network, text, "to use both networks, give this node a second address too");
         }
-    } else if let Some(why) = link.error.as_ref().filter(|_| !is_silent) {
+    } else if let Some(why) = link.error.as_ref()
+        && !is_silent
+    {
         let text = format!("cannot connect to {to} at {address}, which runs: {why}");
         found.problem(
             Subject::Network,

@@ -58,7 +58,9 @@ pub(super) fn judge(facts: &Facts, used: &MachineUse, found: &mut Findings) {
 
 fn kernel(facts: &Facts, used: &MachineUse, to_map: Severity, found: &mut Findings) {
     let kernel = &facts.kernel;
-    if let Some(why) = kernel.io_uring_refused.as_ref().filter(|_| facts.holds_data) {
+    if let Some(why) = kernel.io_uring_refused.as_ref()
+        && facts.holds_data
+    {
         found.problem(
             Subject::IoUring,
             format!("no replica can run: {why}"),
@@ -133,7 +135,9 @@ fn process(process: &Process, to_map: Option<Severity>, found: &mut Findings) {
         }
         _ => {}
     }
-    if let Some(severity) = to_map.filter(|_| !process.memory_locked) {
+    if let Some(severity) = to_map
+        && !process.memory_locked
+    {
         let text =
             "the node's memory is not locked: a machine that maps a volume may hang when memory is short";
         let fix = "start the node with LimitMEMLOCK=infinity, or after `ulimit -l unlimited`";
@@ -190,7 +194,9 @@ fn disk(facts: &Facts, disk: &DiskFacts, found: &mut Findings) {
             found.warning(Subject::DiskRoom, text, fix);
         }
     }
-    if let Some(why) = disk.error.as_ref().filter(|_| !is_full) {
+    if let Some(why) = disk.error.as_ref()
+        && !is_full
+    {
         let fix = "see that it exists, is mounted writable, and that the node's user (or root) asks";
         found.problem(Subject::Disk, format!("{path} cannot be examined: {why}"), fix);
     }

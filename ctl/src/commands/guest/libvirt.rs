@@ -77,10 +77,10 @@ fn child<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
 fn disks(xml: &Document<'_>) -> Vec<Disk> {
     let disk = |source: Node<'_, '_>| {
         let disk = source.ancestors().find(|it| it.has_tag_name("disk") || it.has_tag_name("nvram"))?;
-        let path = source
-            .attribute("dev")
-            .or(source.attribute("file"))
-            .filter(|_| child(disk, "shareable").is_none())?;
+        if child(disk, "shareable").is_some() {
+            return None;
+        }
+        let path = source.attribute("dev").or(source.attribute("file"))?;
         let only_reads = child(disk, "readonly").is_some();
         Some((Path::new(path).strip_prefix(LINK_DIR).ok()?.to_str()?.to_owned(), only_reads))
     };

@@ -26,5 +26,9 @@ fn time_of(file: &Path, uuid: &str) -> Option<SystemTime> {
     let about = fs::metadata(file).ok().filter(|it| it.is_file() && it.len() > HEAD_LEN as u64)?;
     let mut head = [0; HEAD_LEN];
     File::open(file).and_then(|mut file| file.read_exact(&mut head)).ok()?;
-    about.modified().ok().filter(|_| head.starts_with(MAGIC) && String::from_utf8_lossy(&head).contains(uuid))
+    if head.starts_with(MAGIC) && String::from_utf8_lossy(&head).contains(uuid) {
+        about.modified().ok()
+    } else {
+        None
+    }
 }

@@ -34,7 +34,9 @@ pub(super) fn create(
     let has_jobs = status.feature_level >= Level::FLEET.into();
     let fill = status.volume(&name).and_then(|volume| volume.fill.as_ref());
     let is_repeated = request.if_missing && fill.is_some_and(|it| it.is_finished && it.what == copy_of(from));
-    if let Some(point) = point.as_ref().filter(|_| !is_repeated) {
+    if let Some(point) = point.as_ref()
+        && !is_repeated
+    {
         if request.size == 0 && (has_job == Some(false) || !has_jobs) {
             let done = from_snapshot::copy(invocation, &name, placement, point, &interrupt)?;
             return invocation.print(&done, || render::done(&done));

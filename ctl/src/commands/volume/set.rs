@@ -90,8 +90,10 @@ impl VolumeSetArgs {
             further.insert(at, ("--snapshot-limit", limit(true), limit(self.confirm.is_dry_run())));
         }
         // Try them first, so that a refusal of any request leaves everything unchanged.
-        for (_, tried, _) in further.iter().filter(|_| has_others || further.len() > 1) {
-            invocation.finish(tried, ANSWER_TIMEOUT, None)?;
+        if has_others || further.len() > 1 {
+            for (_, tried, _) in further.iter() {
+                invocation.finish(tried, ANSWER_TIMEOUT, None)?;
+            }
         }
         let mut done = has_others.then(|| invocation.ask(&others)).transpose()?;
         for (flag, _, sent) in &further {

@@ -167,7 +167,8 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
     };
     let is_bad =
         |range: &RangeView| range.flaw == FlawWord::Corrupt && !range.repaired && range.node == range.primary;
-    let failure = view.run.as_ref().filter(|_| waits || args.status).and_then(|run| match run.state {
+    let failure = if waits || args.status {
+        view.run.as_ref().and_then(|run| match run.state {
         RunState::Running if waits => Some(format!(
             "the run on {name} makes no progress, and goes on by itself when it can; see `blkrepl status`"
         )),
@@ -197,7 +198,10 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
             "the copies of {name} are not right. Decide which one is, then: `blkrepl volume verify {name} --repair \
              --from NODE`"
         )),
-    });
+    })
+    } else {
+        None
+    };
     let output = VerifyOutput { value: json!(view), text: view.text(), failure };
     let has_space = view.run.is_some_and(|run| run.snapshot_space.is_some());
     Ok(if has_space && (waits || args.status) {

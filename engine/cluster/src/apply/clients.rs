@@ -29,11 +29,13 @@ pub(super) fn attach(
     tenure: Option<u64>,
     writes: bool,
 ) -> Effect {
-    let barred = state.mirror_bars(volume).filter(|_| client != ROLLBACK_CLIENT);
+    let barred = if client == ROLLBACK_CLIENT { None } else { state.mirror_bars(volume) };
     let record = find(state, volume)?;
     check_primary(record, by)?;
     check_client(&client)?;
-    if let Some(why) = barred.filter(|_| record.holder() != Some(&client)) {
+    if let Some(why) = barred
+        && record.holder() != Some(&client)
+    {
         return Err(Refused::Busy(why));
     }
     // A job that connects late would stand in the way of the deletion that has stopped it.
@@ -42,7 +44,7 @@ pub(super) fn attach(
     }
     let outlived = tenure.and_then(|mine| record.outlived(&client, mine));
     let ungranted =
-        record.grant_bars(&client).filter(|_| client != ROLLBACK_CLIENT || record.pair().is_some());
+        if client != ROLLBACK_CLIENT || record.pair().is_some() { record.grant_bars(&client) } else { None };
     if let Some(refusal) = ungranted.or(record.refusal(&client)).or(outlived) {
         return Err(Refused::Busy(refusal));
     }
@@ -107,7 +109,9 @@ pub(super) fn share(state: &mut ClusterState, volume: VolumeId, shared: bool) ->
         grants::check_none(record, "you share it")?;
         record.attached = None;
         record.evicted = None;
-        if let Some(tenure) = record.tenure.as_mut().filter(|_| !record.shared) {
+        if let Some(tenure) = record.tenure.as_mut()
+            && !record.shared
+        {
             tenure.share();
         }
     }

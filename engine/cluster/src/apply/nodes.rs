@@ -189,7 +189,9 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     state.invitations.remove(&node);
     state.invitations.values_mut().filter(|token| token.by == Some(node)).for_each(Invitation::revoke);
     // End the attachments that the removed node held as a client host: no client returns under that node's name.
-    if let Some(name) = removed.map(|node| node.name).filter(|_| state.level >= Level::REPLACING) {
+    if let Some(name) = removed.map(|node| node.name)
+        && state.level >= Level::REPLACING
+    {
         state.forget_host(&name);
         for volume in state.volumes.values_mut().filter(|v| v.holder() == Some(&name)) {
             volume.attached = None;

@@ -19,7 +19,7 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
             check(state, &name, &plan)?;
             if let Some(old) = state.plans.by_name.remove(&name) {
                 // A repeated command must not hide a failure.
-                plan.trouble = old.trouble.clone().filter(|_| old.mark == plan.mark);
+                plan.trouble = if old.mark == plan.mark { old.trouble.clone() } else { None };
                 release(state, &old, Some(&plan).filter(|new| new.mark == old.mark).map(|new| &**new));
             }
             state.plans.by_name.insert(name, *plan);

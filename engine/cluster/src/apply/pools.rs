@@ -187,7 +187,10 @@ pub(super) fn spare_unplaced(state: &mut ClusterState, volume: VolumeId) {
 
 /// Turns the replicas without a site into leftovers, except on the nodes where a replica `stays`.
 pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId, stays: impl Fn(NodeId) -> bool) {
-    let Some(record) = state.volumes.get(&volume).filter(|_| state.level >= Level::LEFTOVERS) else { return };
+    let Some(record) = state.volumes.get(&volume) else { return };
+    if state.level < Level::LEFTOVERS {
+        return;
+    }
     for node in record.replicas.iter().map(|replica| replica.node).filter(|node| !stays(*node)) {
         let has_files = volumes::check_data_node(state, node).is_ok();
         if has_files

@@ -35,7 +35,9 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Refu
             Security { next: Some(next), rotated: true, ..now }
         }
         (SecurityOp::Switch { next, force }, Some(now)) if now.next == Some(next) => {
-            if let Some(client) = now.clients_left_behind().next().filter(|_| !force) {
+            if let Some(client) = now.clients_left_behind().next()
+                && !force
+            {
                 return Err(Refused::WrongState(format!(
                     "client {client} has a certificate of the old authority; try again"
                 )));

@@ -324,10 +324,9 @@ fn move_group(
         let stays = member.run.as_ref().is_some_and(|run| run.node == to);
         member.target = (!stays).then_some(to);
         member.stranded = false;
-        member
-            .runs_mut()
-            .filter(|_| !stays)
-            .for_each(|run| run.end(level, Cluster, &format!("moved to {label} {why}")));
+        if !stays {
+            member.runs_mut().for_each(|run| run.end(level, Cluster, &format!("moved to {label} {why}")));
+        }
     });
     Ok(())
 }

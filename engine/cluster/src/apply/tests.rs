@@ -491,7 +491,7 @@ fn what_replicas_proposed_that_have_left_a_node_counts_as_the_nodes_own() {
     let away = NodeId(3);
     let of = |volume, number| RequestId { node: away, incarnation: Incarnation::default(), volume, number };
     for number in 0..200 {
-        let volume = Some(VOL).filter(|_| number % 2 == 0);
+        let volume = (number % 2 == 0).then_some(VOL);
         c.apply_as(of(volume, number), ClusterOp::SetLease { lease: Duration::from_secs(1) });
     }
     assert_eq!(c.state.recent[&away].len(), FIRST_REQUESTS_REMEMBERED_MAX);
@@ -548,7 +548,7 @@ fn op_of(c: &mut Cluster, step: &Step, lineage: u128) -> ClusterOp {
         Step::Register(node, boot) => Cluster::registration(member(node, boot)),
         // In two of three cases the primary proposes, instead of the member that was drawn.
         Step::Propose(by, kind) => {
-            let by = c.vol().primary.filter(|_| by.incarnation.boot > 1).unwrap_or(by);
+            let by = if by.incarnation.boot > 1 { c.vol().primary.unwrap_or(by) } else { by };
             c.proposal(by, kind)
         }
         Step::Promote(to, operator) => c.promote(to, operator),

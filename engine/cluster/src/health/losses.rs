@@ -119,8 +119,8 @@ impl Scene {
         if self.state.services.maintenance.is_some() {
             return "maintenance mode is on".into();
         }
-        if let Some(first) =
-            end.state.services.missing_before(service, service.only_on).filter(|_| service.only_on.is_some())
+        if let Some(first) = end.state.services.missing_before(service, service.only_on)
+            && service.only_on.is_some()
         {
             return format!("it starts after service {first}, which would not run");
         }

@@ -98,7 +98,7 @@ impl Before {
         {
             add(Some(name), vec![(EntryKind::ServiceChanged, None, format!("service {name} is deleted"))]);
         }
-        for volume in volumes.iter().filter_map(|(_, old, now)| old.filter(|_| now.is_none())) {
+        for volume in volumes.iter().filter_map(|(_, old, now)| if now.is_none() { *old } else { None }) {
             add(Some(&volume.name), vec![(EntryKind::Deleted, None, "is no longer in the cluster".into())]);
         }
         for node in self.nodes.values().filter(|node| !state.nodes.contains_key(&node.id)) {

@@ -440,7 +440,9 @@ impl Bounds {
             s.promotions_left -= 1;
         }
         // An entry of a deposed leader never commits.
-        s.tail.extend(entry.filter(|_| elected));
+        if elected {
+            s.tail.extend(entry);
+        }
         Some(())
     }
 

@@ -117,9 +117,11 @@ fn tell(state: &mut ClusterState, noun: &str, name: &str, changes: Vec<Change>) 
             Change::InSync(subject, is_news) => {
                 let key = FindingKey { kind: FindingKind::Degraded, subject };
                 let is_due = !findings::end(state, &key, Ending::Resolved) && is_news;
-                findings::in_sync(state, &key.subject)
-                    .filter(|_| is_due)
-                    .map(|text| (NoticeKind::InSync, text))
+                if is_due {
+                    findings::in_sync(state, &key.subject).map(|text| (NoticeKind::InSync, text))
+                } else {
+                    None
+                }
             }
         };
         match (event.map(|(kind, text)| Notice::new(kind, name, &text, None)), &mut state.outbox) {

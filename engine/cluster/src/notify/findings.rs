@@ -20,7 +20,7 @@ pub(crate) enum Ending {
 ///
 /// Below [`Level::HEALTH`] nothing is recorded, and only the notice is sent.
 pub(crate) fn begin(state: &mut ClusterState, key: FindingKey, text: &str, advice: &str) {
-    let name = state.name_of(&key.subject).filter(|_| !state.findings.accepted.contains(&key));
+    let name = if state.findings.accepted.contains(&key) { None } else { state.name_of(&key.subject) };
     let Some(name) = name.map(str::to_owned) else { return };
     let finding = OpenFinding::new(key, name, text, advice);
     if let Some(open) = state.findings.open.iter_mut().find(|open| open.key == finding.key) {
@@ -39,7 +39,7 @@ pub(crate) fn begin(state: &mut ClusterState, key: FindingKey, text: &str, advic
 pub(crate) fn end(state: &mut ClusterState, key: &FindingKey, ending: Ending) -> bool {
     let Some(at) = state.findings.open.iter().position(|open| open.key == *key) else { return false };
     let OpenFinding { name, text, .. } = state.findings.open.remove(at);
-    let in_sync = in_sync(state, &key.subject).filter(|_| key.kind == FindingKind::Degraded);
+    let in_sync = if key.kind == FindingKind::Degraded { in_sync(state, &key.subject) } else { None };
     let (kind, text) = match (ending, in_sync) {
         (Ending::Resolved, Some(text)) => (NoticeKind::InSync, text),
         (Ending::Resolved, None) => (NoticeKind::Resolved, format!("resolved: {text}")),

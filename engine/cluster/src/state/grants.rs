@@ -111,8 +111,10 @@ impl VolumeRecord {
     /// Why the grants do not let `host` write [R37]. An unfinished volume admits only the command that fills it.
     #[must_use]
     pub fn grant_bars(&self, host: &str) -> Option<String> {
-        let grants =
-            self.grants.as_ref().filter(|_| self.unfinished().is_none() && !mutated(Mutation::R37))?;
+        if self.unfinished().is_some() || mutated(Mutation::R37) {
+            return None;
+        }
+        let grants = self.grants.as_ref()?;
         (grants.of(host) != Some(Access::ReadWrite)).then(|| {
             let name = &self.name;
             let words = grants.words();

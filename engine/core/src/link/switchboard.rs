@@ -168,8 +168,8 @@ impl Switchboard {
         }
         self.check_at = now.after(CHECK_INTERVAL);
         for link in self.links.values_mut() {
-            link.silent = link.silent + 1;
-            link.unused = link.unused + 1;
+            link.silent += 1;
+            link.unused += 1;
         }
         for id in self.channels.values().filter_map(|state| state.link) {
             self.links.entry(id).and_modify(|link| link.unused = 0);

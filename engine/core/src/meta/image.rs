@@ -190,7 +190,8 @@ impl Image {
     pub fn read_sums<E>(&mut self, part: Part, file_len: u64, read_at: ReadAt<'_, E>) -> bool {
         let id =
             SumsFileId { volume: self.superblock.volume, generation: self.superblock.sums.generation(part) };
-        self.sums[part as usize] = SumsImage::read(id, file_len, read_at).filter(|_| id.generation != 0);
+        self.sums[part as usize] =
+            if id.generation != 0 { SumsImage::read(id, file_len, read_at) } else { None };
         self.sums[part as usize].is_some()
     }
 
@@ -199,7 +200,8 @@ impl Image {
     pub(crate) fn take_sums(&mut self, is_data_replaced: bool) -> [Option<SumsImage>; 2] {
         Part::ALL.map(|part| {
             let applies = self.superblock.sums.generation(part) != 0 && !is_data_replaced;
-            let image = self.sums[part as usize].take().filter(|_| applies);
+            let image = self.sums[part as usize].take();
+            let image = if applies { image } else { None };
             if image.is_none() {
                 self.superblock.sums.end(part);
             }

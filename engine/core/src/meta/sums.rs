@@ -195,7 +195,7 @@ impl SumsRecord {
             runs.iter().map(|pair| run(pair.map(u64::from_le_bytes))).collect()
         };
         let (runs, unconverted) = runs.split_at(listed);
-        let unconverted = Some(set(unconverted)?).filter(|_| is_hashed);
+        let unconverted = is_hashed.then_some(set(unconverted)?);
         let (bad, uncovered) = runs.split_at(usize::try_from(bad).ok()?);
         let counts = DamageCounts { damaged, healed, adopted, damaged_at };
         Some(Self { blank_from, file_len, counts, bad: set(bad)?, uncovered: set(uncovered)?, unconverted })

@@ -142,7 +142,9 @@ impl Replica {
         let joined: Vec<ReplicaSlot> = joined.filter_map(slot).collect();
         // Mark the intent regions as dirty for each removed member, before any further write is acknowledged [R12].
         for member in left {
-            if let Some(slot) = config.slot(member.node).filter(|_| !mutated(Mutation::R12)) {
+            if let Some(slot) = config.slot(member.node)
+                && !mutated(Mutation::R12)
+            {
                 self.local.mark_intents_for(slot);
             }
             // No backoff across a change of reign: after a takeover, or a restart of all members, the removal is not

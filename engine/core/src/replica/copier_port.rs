@@ -24,7 +24,7 @@ impl Replica {
     /// The store that a copier is to work on; `None` unless this replica is primary.
     #[must_use]
     pub fn served(&self) -> Option<Served> {
-        let store = self.local.snapshot_store().filter(|_| self.local.failure.is_none());
+        let store = if self.local.failure.is_none() { self.local.snapshot_store() } else { None };
         Some(Served { reign: self.own_reign()?, store, size: self.local.geometry.size() })
     }
 

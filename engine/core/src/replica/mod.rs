@@ -245,8 +245,11 @@ impl Replica {
         if self.is_idle() {
             return self.next_idle_tick();
         }
-        let stall_deadline =
-            self.primary.as_ref().filter(|_| self.local.failure.is_none()).and_then(|p| p.stall_deadline);
+        let stall_deadline = if self.local.failure.is_none() {
+            self.primary.as_ref().and_then(|p| p.stall_deadline)
+        } else {
+            None
+        };
         Some(stall_deadline.map_or(self.local.next_tick, |at| at.min(self.local.next_tick)))
     }
 

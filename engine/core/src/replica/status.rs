@@ -43,10 +43,11 @@ impl Replica {
             epoch: superblock.epoch,
             reign: superblock.reign,
             lineage: superblock.lineage,
-            member: self
-                .local
-                .claimed_member()
-                .filter(|_| self.local.store.superblock_durable(self.local.opened_version)),
+            member: if self.local.store.superblock_durable(self.local.opened_version) {
+                self.local.claimed_member()
+            } else {
+                None
+            },
             inconsistent: superblock.inconsistent.is_some(),
             clean: self.local.was_clean,
             same_os_boot: self.local.same_os_boot,

@@ -141,7 +141,8 @@ impl Replica {
             self.room.wanted = None;
             self.room.failure = None;
         }
-        let Some(named) = named.filter(|_| self.local.lacks_store()) else {
+        let lacking = if self.local.lacks_store() { named } else { None };
+        let Some(named) = lacking else {
             if named.is_none() && self.local.broken_store.take().is_some() {
                 self.room.wanted = None;
             }
@@ -164,7 +165,10 @@ impl Replica {
     /// Takes the store of the config into use, if it is prepared.
     fn take_store(&mut self) {
         let named = self.local.named_store().filter(|named| covers(self.room.ready, *named));
-        let Some(store) = named.filter(|_| self.local.lacks_store()) else { return };
+        let Some(store) = named else { return };
+        if !self.local.lacks_store() {
+            return;
+        }
         let is_new = self.local.geometry.store().is_none();
         self.local.store.take_store(store, &self.room.slots);
         // The superblock in memory must have the store before its regions are marked: marks end where it ends.
@@ -225,7 +229,10 @@ impl Replica {
         }
         // A replica that may still become primary waits, because a primary gives the store up instead of failing.
         let may_serve = self.local.config.as_ref().is_some_and(|c| c.member(self.local.me.node).is_some());
-        if let Some(why) = self.room.failure.as_ref().filter(|_| self.local.lacks_store() && !may_serve) {
+        if let Some(why) = self.room.failure.as_ref()
+            && self.local.lacks_store()
+            && !may_serve
+        {
             let text =
                 format!("{}; mend the cause, which the node's log names, and restart the node", why.text);
             self.fail(Failure { text, ..*why });
@@ -234,7 +241,7 @@ impl Replica {
 
     fn begin_work(&mut self) {
         let room = &mut self.room;
-        let to = room.wanted.filter(|_| room.failure.is_none());
+        let to = if room.failure.is_none() { room.wanted } else { None };
         let from = room.ready.filter(|ready| to.is_some_and(|to| to.id == ready.id));
         let op = match to {
             Some(to) if !covers(from, to) => DiskOp::ProvideStore { from, to },

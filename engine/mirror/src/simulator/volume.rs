@@ -127,7 +127,7 @@ impl Volume {
 
     /// A new primary, which has applied so much of the log.
     pub(super) fn fail_over(&mut self, applied: usize) {
-        self.reign = self.reign + 1;
+        self.reign += 1;
         self.applied = applied;
         self.marked.clear();
         self.drop_transient();

@@ -278,7 +278,8 @@ impl World {
                     !is_unknown || !self.has_common || self.was_damaged(),
                     "the common point was lost",
                 );
-                let common = before.common.filter(|_| before.recovery.is_some_and(|at| !at.is_given_up));
+                let common =
+                    if before.recovery.is_some_and(|at| !at.is_given_up) { before.common } else { None };
                 let descends = common.zip(position.pass).is_none_or(|(common, pass)| {
                     let mut pasts = self.pasts[&pass.point].iter().zip(before.carried());
                     pasts.all(|(past, (_, id))| past.contains(&common.far) || !before.volumes.contains(&id))
@@ -303,7 +304,8 @@ impl World {
             Step::Hand { recovery, common } => {
                 let is_equal = self.cuts[&recovery.point].0 == self.cuts[&common.far].0;
                 self.require(is_equal, "a switch loses writes");
-                self.handed = Some(self.sites[site].content()).filter(|_| !self.sites[site].is_damaged);
+                self.handed =
+                    if self.sites[site].is_damaged { None } else { Some(self.sites[site].content()) };
             }
             Step::Compared(comparison) => {
                 let is_clean = comparison.differing + comparison.unreadable == 0;

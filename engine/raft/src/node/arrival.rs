@@ -41,7 +41,11 @@ pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
     inner.spawn_vital("register_second", renew::register_second(Arc::clone(&inner)));
     let theirs = inner.last_entry_of_others(&state).await;
     // The only voter takes part in every election, so it must know of every leader.
-    let alone = inner.store().filter(|_| inner.voters().into_iter().eq([inner.me])).map(|store| store.vote());
+    let alone = if inner.voters().into_iter().eq([inner.me]) {
+        inner.store().map(|store| store.vote())
+    } else {
+        None
+    };
     if theirs.into_iter().any(|last| has_forgotten(inner.me, remembers, alone, last)) {
         return inner.give_up(state.newest(inner.me).unwrap_or(inner.incarnation)).await;
     }

@@ -213,7 +213,8 @@ impl Inner {
         let follows = self.leader.borrow().is_some_and(|leader| leader != self.me);
         let is_loyal = follows && self.signs.last().is_of_leader_within(stands_by(&self.options));
         // openraft refuses a candidate without a log, and tells it of a higher vote or a longer log as usual.
-        match self.raft.vote(VoteRequest::new(vote, last_log_id.filter(|_| !is_loyal))).await {
+        let shown_log_id = if is_loyal { None } else { last_log_id };
+        match self.raft.vote(VoteRequest::new(vote, shown_log_id)).await {
             Ok(response) => {
                 if response.vote_granted {
                     self.signs.candidate();

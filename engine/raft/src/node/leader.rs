@@ -140,7 +140,9 @@ pub(super) async fn speak_up(inner: Arc<Inner>) {
     loop {
         tick.tick().await;
         let leadership = lock(&inner.lead).table.leadership();
-        if let Some(leadership) = leadership.filter(|_| inner.busy() > pause / 2) {
+        if let Some(leadership) = leadership
+            && inner.busy() > pause / 2
+        {
             let this = Arc::clone(&inner);
             inner.spawn(async move {
                 this.ask_voters(leadership, pause * 2).await;
@@ -328,7 +330,7 @@ impl Inner {
         }
         // If the volume is past the expected epoch, the command cannot take effect any more, so the primary keeps
         // getting leases. Applying the command's log entry gives the result.
-        let primary = v.primary.filter(|_| v.epoch == epoch);
+        let primary = if v.epoch == epoch { v.primary } else { None };
         let id = primary.map(|p| lead.table.exclude(volume, p.node, epoch));
         Ok((ExclusionGuard { inner, id }, primary))
     }
@@ -550,7 +552,8 @@ impl Inner {
             return out;
         }
         let decisions = lead.failover.decide(&state, &lead.table, &lead.reports.current, now);
-        lead.idle_at = inputs.filter(|_| decisions.proposals.is_empty() && !lead.failover.is_waiting());
+        lead.idle_at =
+            if decisions.proposals.is_empty() && !lead.failover.is_waiting() { inputs } else { None };
         lead.logged.retain(|volume, why| decisions.blocked.get(volume) == Some(why));
         let new = decisions.blocked.iter().filter(|(volume, _)| grants && !lead.logged.contains_key(volume));
         let new: Vec<_> = new.map(|(volume, why)| (*volume, why.clone())).collect();

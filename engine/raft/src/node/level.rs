@@ -29,7 +29,13 @@ impl Inner {
         let peers = &self.peers;
         let speaks = |node| match node {
             node if node == self.me => Some(self.speaks()),
-            node => peers.speaks(node).filter(|_| peers.answered_within(node, ANNOUNCEMENT_TIMEOUT)),
+            node => {
+                if peers.answered_within(node, ANNOUNCEMENT_TIMEOUT) {
+                    peers.speaks(node)
+                } else {
+                    None
+                }
+            }
         };
         let Some(level) = next_level(&self.current(), speaks) else { return };
         let op = ClusterOp::RaiseLevel(level);

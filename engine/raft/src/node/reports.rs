@@ -139,7 +139,8 @@ impl HeardReports {
         let current = &mut self.current.get_mut(&node)?.volumes;
         for volume in &touched {
             let is_replica = state.volumes.get(volume).is_some_and(|v| v.replica(node).is_some());
-            match heard.all.get(volume).filter(|_| is_replica) {
+            let heard_of = if is_replica { heard.all.get(volume) } else { None };
+            match heard_of {
                 Some(said) => {
                     table.set_healthy(*volume, node, said.health == Health::Healthy);
                     current.insert(*volume, said.clone());

@@ -48,9 +48,12 @@ impl Inner {
     pub(super) async fn reconcile_membership(&self, since: Instant) {
         let state = self.current();
         let metrics = self.raft.metrics().borrow().clone();
-        let Some(replication) = metrics.replication.as_ref().filter(|_| state.cluster.is_some()) else {
+        let Some(replication) = metrics.replication.as_ref() else {
             return;
         };
+        if state.cluster.is_none() {
+            return;
+        }
         let last = metrics.last_log_index.unwrap_or(0);
         let seen = |node: NodeId| {
             let log = replication.get(&node.0).copied().flatten().map_or(0, |log| log.index);

@@ -70,7 +70,7 @@ fn a_change_set_is_a_set_of_blocks_and_decodes_to_itself() {
         let mut blocks = 0;
         while let Some((next, count)) = set.encode_page(from, &mut bytes) {
             from = next;
-            blocks = blocks + count;
+            blocks += count;
         }
         let mut read = ChangeSet::default();
         let mut rest = &bytes[..];

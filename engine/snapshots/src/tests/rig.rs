@@ -95,7 +95,9 @@ impl Engine for Disk {
 
     fn handle_client(&mut self, _: Nanos, input: ClientInput) {
         if let ClientInput::Request(request) = input {
-            self.changes.extend(blocks_of(&request).filter(|_| is_live_write(&request)));
+            if is_live_write(&request) {
+                self.changes.extend(blocks_of(&request));
+            }
             self.queue.push(request);
         }
     }
@@ -121,11 +123,10 @@ impl Engine for Disk {
     }
 
     fn bad_blocks(&self) -> Vec<BlockRange> {
-        self.bad
-            .iter()
-            .filter(|_| self.lists_bad)
-            .map(|block| BlockRange::between(*block, block + 1))
-            .collect()
+        if !self.lists_bad {
+            return Vec::new();
+        }
+        self.bad.iter().map(|block| BlockRange::between(*block, block + 1)).collect()
     }
 
     fn current_stores(&self) -> Vec<NodeId> {

@@ -306,7 +306,7 @@ fn names_slot(mark: &str) -> bool {
 
 /// For a partition's sysfs directory, the directory of its whole disk. For any other device, `dir` itself.
 fn whole(dir: &Path) -> &Path {
-    let disk = dir.parent().filter(|_| dir.join("partition").exists());
+    let disk = if dir.join("partition").exists() { dir.parent() } else { None };
     disk.unwrap_or(dir)
 }
 

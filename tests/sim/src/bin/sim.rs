@@ -270,9 +270,16 @@ fn print_stats(runs: u64, seconds: f64, stats: &Stats, options: &Options) {
     for (name, n) in &stats.coverage {
         println!("  {name:<32} {n:>9}");
     }
-    let known = COVERAGE_KNOWN.iter().chain(COVERAGE_SNAPSHOTS.iter().filter(|_| options.snapshots));
-    let known = known.chain(COVERAGE_LINKS.iter().filter(|_| options.volumes > 1));
-    let known = known.chain(COVERAGE_CHECKSUMS.iter().filter(|_| options.checksums));
-    let never: Vec<_> = known.filter(|name| !stats.coverage.contains_key(**name)).collect();
+    let mut never = COVERAGE_KNOWN.to_vec();
+    if options.snapshots {
+        never.extend(COVERAGE_SNAPSHOTS);
+    }
+    if options.volumes > 1 {
+        never.extend(COVERAGE_LINKS);
+    }
+    if options.checksums {
+        never.extend(COVERAGE_CHECKSUMS);
+    }
+    never.retain(|name| !stats.coverage.contains_key(*name));
     println!("never seen: {never:?}");
 }

@@ -245,7 +245,7 @@ impl Model {
                 return self.answer(leader, from, Reply::Declined("an epoch that does not exist".into()));
             }
             // If the epoch has moved on the command cannot take effect any more; the log gives its result.
-            primary = v.primary.filter(|_| v.epoch == epoch);
+            primary = if v.epoch == epoch { v.primary } else { None };
             held =
                 primary.map(|p| Held { run: me.incarnation, id: lead.table.exclude(volume, p.node, epoch) });
         }

@@ -406,7 +406,9 @@ impl Model {
         self.states.push(Arc::clone(&state));
         self.say(ControlOutput::Committed { state });
         // A caller that waited at another leader is told that the leader changed.
-        if let Some(waits) = entry.waits.filter(|_| entry.under == leads) {
+        if let Some(waits) = entry.waits
+            && entry.under == leads
+        {
             self.apply_here(leads.node);
             self.written(leads.node, waits, Some((at, applied)));
         }

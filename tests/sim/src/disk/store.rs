@@ -45,7 +45,10 @@ impl Disk {
             let mut identity = self.identity;
             identity.0[8..16].copy_from_slice(&self.version.to_le_bytes());
             self.bad.retain(|sector| *sector < STORE_SECTOR);
-            let sectors = old.filter(|_| !zero).map_or_else(Vec::new, |old| old.sectors);
+            let sectors = match old {
+                Some(old) if !zero => old.sectors,
+                _ => Vec::new(),
+            };
             StoreObject { store: to, identity, sectors, meta: Vec::new(), intent: u64::MAX }
         } else {
             old.filter(|old| old.store.id == to.id).expect("the core extends a store that is there")

@@ -188,7 +188,9 @@ impl Process {
             (id, entry.task.take(), entry.aborted, waker)
         };
         let mut ended = true;
-        if let Some(polled) = task.as_mut().filter(|_| !aborted) {
+        if let Some(polled) = task.as_mut()
+            && !aborted
+        {
             let poll = || enter(&self.host(), || polled.as_mut().poll(&mut Context::from_waker(&waker)));
             match catch_unwind(AssertUnwindSafe(poll)) {
                 Ok(Poll::Ready(())) => {}

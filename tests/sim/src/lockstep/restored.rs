@@ -119,7 +119,10 @@ fn r30_a_clone_is_refused_by_its_original_or_by_whoever_reaches_both() {
     for (of_leader, reaches_original) in [(true, true), (true, false), (false, true), (false, false)] {
         let mut cluster = founded();
         let leads = leader(&cluster);
-        let id = leads.filter(|_| of_leader).unwrap_or_else(|| a_follower(&cluster));
+        let id = match leads {
+            Some(leader) if of_leader => leader,
+            _ => a_follower(&cluster),
+        };
         let clone = cluster.start_clone(id);
         cut(&cluster, id, clone, !reaches_original);
         alone_is_refused(&mut cluster, clone);

@@ -156,7 +156,9 @@ impl Services {
                 self.env
                     .out
                     .extend([Output::Saw("service: watchdog fired", node.to_string()), Output::Reset(node)]);
-            } else if let Some(agent) = self.agents.get_mut(&node).filter(|_| awake.contains(&node)) {
+            } else if let Some(agent) = self.agents.get_mut(&node)
+                && awake.contains(&node)
+            {
                 agent.report(supervisor, &mut self.env);
             }
         }

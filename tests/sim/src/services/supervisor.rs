@@ -142,7 +142,9 @@ impl Supervisor {
     pub(super) fn fail(&mut self, id: LogIndex, env: &mut Env) {
         let is_checked =
             self.runs(id, env.now) && self.orders.runs.get(&id).is_some_and(|order| !order.paused);
-        if let Some(job) = self.jobs.get_mut(&id).filter(|_| is_checked) {
+        if let Some(job) = self.jobs.get_mut(&id)
+            && is_checked
+        {
             job.fail("the check failed", env);
         }
     }

@@ -30,7 +30,9 @@ impl World {
         let is_up = n.is_up();
         let me = n.me();
         let clock = n.clock;
-        if let Some(services) = self.services.as_mut().filter(|_| is_up) {
+        if let Some(services) = self.services.as_mut()
+            && is_up
+        {
             services.hear(self.now, me, clock, state, lease);
         }
     }

@@ -150,7 +150,7 @@ impl Links {
         let Some(session) = self.session(world, place) else { return };
         session.detour.note(message, session.queued.is_empty());
         frame.number = session.sent;
-        session.sent = session.sent + 1;
+        session.sent += 1;
         session.queued.push(frame);
         let node = session.node();
         self.plan_turn(world.now, node);
@@ -309,7 +309,10 @@ impl Links {
         let link = &mut self.links[at(id)];
         let node = link.ends[side].node;
         let is_up = link.phases[side] == Phase::Up;
-        let Some((signal, frames)) = link.sent[1 - side].pop_front().filter(|_| is_up) else { return };
+        let Some((signal, frames)) = link.sent[1 - side].pop_front() else { return };
+        if !is_up {
+            return;
+        }
         let board = self.board(node);
         board.hear(id);
         match signal {

@@ -111,7 +111,10 @@ impl World {
 
     /// Writes are held for a cut, so all members have to hold the same [P1, P10].
     fn check_hold(&mut self, id: NodeId) {
-        let Some(v) = self.volume().filter(|_| self.store_served(id).is_some()) else { return };
+        let Some(v) = self.volume() else { return };
+        if self.store_served(id).is_none() {
+            return;
+        }
         let state = self.state(id);
         let others = v.in_sync.iter().filter(|m| self.node_ref(m.node).holds_all_of(**m));
         let mut sectors = others.flat_map(|m| (0..).zip(&state).map(|(sector, tag)| (m.node, sector, *tag)));

@@ -124,7 +124,8 @@ impl World {
         let Some(geometry) = self.node_ref(id).replica.as_ref().map(|replica| replica.geometry()) else {
             return;
         };
-        let store = geometry.store_blocks().filter(|_| self.snapshots.rng.chance(200));
+        let store = geometry.store_blocks();
+        let store = if store.is_some() && self.snapshots.rng.chance(200) { store } else { None };
         let ranges = [geometry.all()].into_iter().chain(store).collect();
         let mode = self.snapshots.rng.pick(&[VerifyMode::Primary, VerifyMode::Majority]);
         if self.at_primary("verify", |r, now| r.begin_verify(now, ranges, mode)) {

@@ -71,7 +71,7 @@ impl World {
 
     fn is_ready(&self, member: Member, store: Store) -> bool {
         let n = self.node_ref(member.node);
-        let replica = n.replica.as_ref().filter(|_| self.answers(member.node) && n.me() == member);
+        let replica = if self.answers(member.node) && n.me() == member { n.replica.as_ref() } else { None };
         replica
             .and_then(|replica| replica.status().store_growth.ready)
             .is_some_and(|ready| ready.covers(store))

@@ -147,12 +147,15 @@ fn a_floor_uses_only_the_floors_below_it() {
         let lines: Vec<&str> = found.head.lines().filter(|line| line.contains(" -> ")).collect();
         let floors: Vec<&str> = lines.iter().flat_map(|line| line.split("->")).map(str::trim).collect();
         let floor = |name: &str| floors.iter().position(|floor| floor.split(", ").any(|one| one == name));
-        for (from, used) in found.graph(&[]).iter().filter(|_| !floors.is_empty()) {
-            if floor(from).is_none() {
-                findings.push(format!("{dir}/src/lib.rs does not give `{from}` a floor"));
+        if !floors.is_empty() {
+            for (from, used) in found.graph(&[]).iter() {
+                if floor(from).is_none() {
+                    findings.push(format!("{dir}/src/lib.rs does not give `{from}` a floor"));
+                }
+                let upwards = used.iter().filter(|to| floor(to) <= floor(from));
+                findings
+                    .extend(upwards.map(|to| format!("{dir}: `{from}` uses `{to}`, which is not below it")));
             }
-            let upwards = used.iter().filter(|to| floor(to) <= floor(from));
-            findings.extend(upwards.map(|to| format!("{dir}: `{from}` uses `{to}`, which is not below it")));
         }
         with_floors.extend((!floors.is_empty()).then_some(dir));
     }

@@ -69,7 +69,11 @@ fn read(chars: &mut Chars<'_>, found: &mut Vec<Vec<String>>) {
             }
             (None, Some('&')) if is_redirection && word.is_none() => {}
             (None, Some(' ' | '|' | ';' | '&' | ')')) | (_, None) => {
-                words.extend(word.take().filter(|_| !std::mem::take(&mut is_redirection)));
+                if let Some(word) = word.take()
+                    && !std::mem::take(&mut is_redirection)
+                {
+                    words.push(word);
+                }
                 if next != Some(' ') {
                     note(&std::mem::take(&mut words), found);
                 }

@@ -136,7 +136,9 @@ fn check_no_remains(dir: &Path) -> Result<()> {
     let files = backups.iter().flat_map(|backup| items(&backup["volumes"])).map(|image| text(&image["file"]));
     let mut needed = BTreeSet::from_iter(files);
     for image in items(&manifest["images"]).iter().rev() {
-        needed.extend(image["base"].as_str().filter(|_| needed.contains(text(&image["file"]))));
+        if needed.contains(text(&image["file"])) {
+            needed.extend(image["base"].as_str());
+        }
     }
     let needed = needed.iter().flat_map(|file| [dir.join(file), dir.join(format!("{file}.sums"))]);
     let others = ["lock", "manifest.json", "manifest-copy.json"].map(|name| dir.join(name));

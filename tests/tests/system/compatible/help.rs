@@ -128,7 +128,9 @@ impl Page {
             if let Some((_, values)) = row.split_once("[possible values: ") {
                 listed.extend(values.trim_end_matches(']').split(", "));
             }
-            if let Some(argument) = page.arguments.last_mut().filter(|_| !listed.is_empty()) {
+            if let Some(argument) = page.arguments.last_mut()
+                && !listed.is_empty()
+            {
                 argument.values = listed.iter().map(|value| (*value).to_owned()).collect();
             }
         }

@@ -70,7 +70,8 @@ fn recorded(release: Release) -> Result<Vec<Answer>> {
 }
 
 fn every_recorded_answer_still_holds(release: Release) {
-    if let Some(reason) = missing(&["qemu-img", "qemu-nbd"]).filter(|_| release.level >= Release::THIRD.level)
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd"])
+        && release.level >= Release::THIRD.level
     {
         return skipped("compatible", &reason);
     }

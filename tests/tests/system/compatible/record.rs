@@ -21,9 +21,12 @@ const ROUNDS: usize = 3;
 fn script(release: Release) -> Result<Vec<String>> {
     let mut steps = Vec::new();
     for line in fs::read_to_string(workspace().join("tests/corpus/script"))?.lines() {
-        let Some((numbers, step)) = line.split_once(' ').filter(|_| !line.starts_with('#')) else {
+        let Some((numbers, step)) = line.split_once(' ') else {
             continue;
         };
+        if line.starts_with('#') {
+            continue;
+        }
         let (first, last) = numbers.split_once('-').unwrap_or((numbers, ""));
         let last = last.parse().unwrap_or(Release::ALL.len());
         if !Release::ALL[first.parse::<usize>()? - 1..last].contains(&release) {

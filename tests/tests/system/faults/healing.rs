@@ -109,7 +109,9 @@ pub(super) fn heal(world: &World) -> Result<bool> {
             let due = findings(&status)
                 .filter(is_due)
                 .min_by_key(|finding| (!asks_for_restart(finding), followed.get(&key(finding)).copied()));
-            if let Some(finding) = due.filter(|_| last_advice.is_none_or(|at| at.elapsed() > ADVICE_PAUSE)) {
+            if let Some(finding) = due
+                && last_advice.is_none_or(|at| at.elapsed() > ADVICE_PAUSE)
+            {
                 let number = followed.entry(key(finding)).or_default();
                 if let Err(error) = follow(world, site, &status, finding, *number) {
                     return Ok(Err(error));

@@ -195,7 +195,9 @@ impl<'a> Operator<'a> {
             // The primary is lost, and its secondary has restarted before it took over [R6]. No loss is excused.
             let is_for_it = |line: &&str| refusal.text.contains(&format!("{line}` on {} ", machine.name));
             let forced = advised(&refusal.text).filter(|line| line.starts_with("promote ")).find(is_for_it);
-            if let Some(line) = forced.filter(|_| refusal.text.contains("no replica can take over")) {
+            if let Some(line) = forced
+                && refusal.text.contains("no replica can take over")
+            {
                 world.story.count(Counted::Advice, "promote --force");
                 return self.type_on(machine, line).map(drop);
             }
@@ -308,11 +310,13 @@ impl<'a> Operator<'a> {
             Ok(answer)
         });
         let made = made.with_context(|| line.to_owned())?;
-        for volume in volumes.iter().filter(|_| site == Site::Near) {
-            self.is_repeating = true;
-            self.must(site, &format!("volume set {volume} --allow {CLIENT}"))?;
-            // Until then, one failing disk may fail its client.
-            self.world.wait("its copies", || self.world.status(site)?.volume(volume)?.all_in_sync())?;
+        if site == Site::Near {
+            for volume in volumes.iter() {
+                self.is_repeating = true;
+                self.must(site, &format!("volume set {volume} --allow {CLIENT}"))?;
+                // Until then, one failing disk may fail its client.
+                self.world.wait("its copies", || self.world.status(site)?.volume(volume)?.all_in_sync())?;
+            }
         }
         Ok(made)
     }

@@ -159,7 +159,9 @@ impl Planner {
     pub(super) fn next(&mut self) -> Round {
         let random = &mut self.random;
         let mut plays = Vec::from_iter(self.plays.draw(random, |_| true));
-        if let Some(first) = plays.first().copied().filter(|_| random.chance(5, 6)) {
+        if let Some(first) = plays.first().copied()
+            && random.chance(5, 6)
+        {
             plays.extend(self.plays.draw(random, |other| plays_fit(first, other)));
         }
         let fits_plays = |fault: &Fault| plays.iter().all(|play| fault_fits_play(fault, play));

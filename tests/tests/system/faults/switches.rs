@@ -33,7 +33,9 @@ impl Switches {
                 }
             };
             on.retain(|name| !names.contains(name));
-            on.extend(names.iter().filter(|_| word.starts_with('+')));
+            if word.starts_with('+') {
+                on.extend(names.iter());
+            }
         }
         // A mirror rests on snapshots.
         if !on.contains("snapshots") {

@@ -27,7 +27,7 @@ fn sum(text: &str, name: &str, labels: &str) -> Option<f64> {
         let (all, value) = line.strip_prefix(&start)?.split_once("} ")?;
         let all = all.replace('"', "");
         let is_meant = labels.split_whitespace().all(|label| all.split(',').any(|has| has == label));
-        value.parse::<f64>().ok().filter(|_| is_meant)
+        if is_meant { value.parse::<f64>().ok() } else { None }
     });
     values.reduce(|a, b| a + b)
 }

@@ -55,10 +55,14 @@ fn hash(address: &str) -> Result<blake3::Hash> {
     while at < client.size() {
         for run in client.block_status(at)? {
             let end = at + run.len;
-            for offset in (at..end).step_by(1 << 20).filter(|_| !run.zero) {
-                let data = client.call(Request::Read { offset, len: (end - offset).min(1 << 20) as u32 })?;
-                for (n, block) in data.chunks(4096).enumerate().filter(|(_, block)| **block != [0; 4096]) {
-                    hasher.update(&(offset / 4096 + n as u64).to_be_bytes()).update(block);
+            if !run.zero {
+                for offset in (at..end).step_by(1 << 20) {
+                    let data =
+                        client.call(Request::Read { offset, len: (end - offset).min(1 << 20) as u32 })?;
+                    for (n, block) in data.chunks(4096).enumerate().filter(|(_, block)| **block != [0; 4096])
+                    {
+                        hasher.update(&(offset / 4096 + n as u64).to_be_bytes()).update(block);
+                    }
                 }
             }
             at = end;

@@ -153,9 +153,12 @@ impl ClientConnection {
     /// - The volume has just got its first tenure (`first`).
     /// - Sharing has ended, so the remaining writer needs a tenure of its own.
     fn has_to_learn(&self, record: &VolumeRecord, first: bool) -> bool {
-        let Some((present, _)) = record.tenure.as_ref().zip(self.session).filter(|_| self.writes) else {
+        let Some((present, _)) = record.tenure.as_ref().zip(self.session) else {
             return false;
         };
+        if !self.writes {
+            return false;
+        }
         let unclaimed = !record.shared && present.client.is_none();
         self.tenure.map_or(first, |mine| mine < present.number || (unclaimed && mine == present.number))
     }
@@ -256,7 +259,8 @@ impl Connected {
         mine: Option<u64>,
     ) -> Option<u64> {
         let returns = |r: &Returning| session == Some(r.session) && mine == r.mine;
-        let present = record.tenure.as_ref().filter(|_| self.returning.as_ref().is_some_and(returns));
+        let present =
+            if self.returning.as_ref().is_some_and(returns) { record.tenure.as_ref() } else { None };
         present.map(|present| present.number).or(mine)
     }
 
@@ -296,7 +300,8 @@ impl Connected {
     pub(super) fn unrecorded(&self, record: &VolumeRecord) -> Option<&str> {
         let is_free = !record.admits_several() && record.attached.is_none() && record.evicted.is_none();
         let mut writers = self.writers();
-        writers.pop_first().filter(|_| is_free && writers.is_empty())
+        let writer = writers.pop_first();
+        if is_free && writers.is_empty() { writer } else { None }
     }
 
     /// Applies the volume's current cluster state. Revokes the connections that may no longer be served, or that must
@@ -330,7 +335,8 @@ impl Connected {
         let counted = record.is_some_and(|v| v.tenure.is_some());
         let first = counted && !std::mem::replace(&mut self.counted, counted);
         let has_to_learn = |c: &ClientConnection| record.is_some_and(|v| c.has_to_learn(v, first));
-        let learner = self.all().find(|c| stays(c) && has_to_learn(c)).filter(|_| self.writers().len() == 1);
+        let learner =
+            if self.writers().len() == 1 { self.all().find(|c| stays(c) && has_to_learn(c)) } else { None };
         let returning = learner.and_then(|c| {
             let client = c.client.clone();
             let until = now + RETURN_TIMEOUT;

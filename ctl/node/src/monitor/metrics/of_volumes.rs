@@ -115,7 +115,9 @@ fn whole(sheet: &mut Sheet, volume: VolumeLabel<'_>, view: &VolumeView) {
     let help = "Replicas that hold every acknowledged write, as far as this node knows.";
     sheet.gauge("volume_replicas_in_sync", labels, view.in_sync.len() as f64, help);
     // Only the serving node reports this, because another node may have missed a later result.
-    if let Some(last) = view.verify.and_then(|verify| verify.last).filter(|_| view.serving) {
+    if let Some(last) = view.verify.and_then(|verify| verify.last)
+        && view.serving
+    {
         sheet.gauge("verify_timestamp_seconds", labels, last.time as f64, "End of the last verification.");
         let help = "Bytes that the last verification has left different, unreadable or corrupt.";
         sheet.gauge("verify_flawed_bytes", labels, last.found.remaining() as f64, help);

@@ -63,7 +63,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
 async fn run(ops: Arc<Operations>, id: VolumeId, interrupt: Interrupt) -> VolumeId {
     let mut tries = 0;
     let mut last = None;
-    while let Some(record) = ops.state().volumes.get(&id).filter(|_| !interrupt.is_set()).cloned()
+    while !interrupt.is_set()
+        && let Some(record) = ops.state().volumes.get(&id).cloned()
         && let Some(job) = record.copy_job()
     {
         tries = if last.replace(job.clone()).as_ref() == Some(job) { tries } else { 0 };
@@ -75,7 +76,8 @@ async fn run(ops: Arc<Operations>, id: VolumeId, interrupt: Interrupt) -> Volume
         }
         sleep(RETRY_INTERVAL).await;
     }
-    if let Some(job) = last.filter(|_| ops.state().volumes.get(&id).is_none_or(|it| it.copy_job().is_none()))
+    if let Some(job) = last
+        && ops.state().volumes.get(&id).is_none_or(|it| it.copy_job().is_none())
     {
         drop_snapshot(&ops, id, &job).await;
     }

@@ -105,7 +105,7 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
     }
     let mut taken = None;
     if let Some(newest) = other.as_ref().and_then(|other| other.newest.as_ref()) {
-        taken = Some(newest.id).filter(|_| newest.origin == Origin::Mirror && !request.dry_run);
+        taken = (newest.origin == Origin::Mirror && !request.dry_run).then_some(newest.id);
         let kept = keep(ops, mirror, newest, "promote", request.dry_run || !request.force).await?;
         plan = format!("{plan}. The data of {} stays as the snapshot {kept}", date(newest.time));
     }
@@ -120,7 +120,10 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
         Change::PromoteTo { chosen, instead_of: mirror.recovery.map(|recovery| recovery.point) }
     });
     let done = carry_out(ops, mirror, change, request.dry_run, plan).await;
-    if let Some(id) = taken.filter(|_| done.is_err() && has_arrived(ops, mirror)) {
+    if let Some(id) = taken
+        && done.is_err()
+        && has_arrived(ops, mirror)
+    {
         // The next attempt keeps the newer recovery point instead.
         on_all(ops, &volumes_of(&ops.state(), mirror), SnapshotStep::Delete { id, keep_bookmark: false })
             .await?;
@@ -179,7 +182,10 @@ async fn damage(
     let name = &request.mirror;
     let end = Instant::now() + CHECK_TIMEOUT;
     let id = other.map(|other| other.chosen.id).or(mirror.recovery.map(|recovery| recovery.point));
-    let Some(id) = id.filter(|_| state.level >= Level::STORE_2) else { return Ok(String::new()) };
+    let Some(id) = id else { return Ok(String::new()) };
+    if state.level < Level::STORE_2 {
+        return Ok(String::new());
+    }
     let mut lost = Vec::new();
     for volume in volumes_of(&state, mirror) {
         let len = lost_in_store(ops, volume, id, end).await?;

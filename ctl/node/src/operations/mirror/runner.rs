@@ -247,7 +247,9 @@ fn note_beginning(ops: &Operations, id: u128, number: u64, congestion: Option<St
         link.congestion = congestion;
         link.failure.take().is_some() || link.report.heard.is_none()
     });
-    if let Some((name, _)) = ops.state().mirror_by_id(id).filter(|_| was_down) {
+    if let Some((name, _)) = ops.state().mirror_by_id(id)
+        && was_down
+    {
         ops.events
             .record(None, NewEvent::new(EventKind::MirrorLinkUp, format!("the link of mirror {name} is up")));
     }
@@ -256,9 +258,12 @@ fn note_beginning(ops: &Operations, id: u128, number: u64, congestion: Option<St
 /// Notes why there is no link. Only the first failure in a row is an event.
 fn note_end(ops: &Operations, id: u128, trouble: &Trouble) {
     let state = ops.state();
-    let Some((name, _)) = state.mirror_by_id(id).filter(|_| trouble.kind != TroubleKind::Ended) else {
+    let Some((name, _)) = state.mirror_by_id(id) else {
         return;
     };
+    if trouble.kind == TroubleKind::Ended {
+        return;
+    }
     tracing::debug!(mirror = name, "no link: {trouble}");
     if ops.links.of(id, |link| link.failure.replace((wall_ms(), trouble.text.clone()))).is_none() {
         let text = format!("the link of mirror {name} is down: {trouble}");

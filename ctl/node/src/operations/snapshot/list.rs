@@ -152,7 +152,7 @@ pub(crate) async fn lost_in_store(
     while let Some(from) = next.filter(|from| *from == 0 || Instant::now() < end) {
         let asked = calls::SnapshotCheck { volume: volume.id, id, from };
         let (more, after) = call(&ops.cluster, volume.id, FAILOVER_TIMEOUT, asked).await?;
-        lost = lost + more;
+        lost += more;
         next = after;
     }
     Ok(lost)

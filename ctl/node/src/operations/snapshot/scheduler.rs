@@ -65,29 +65,34 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         let mut before = std::mem::take(&mut known);
         let time = wall_ms() / 1000;
         let mut due = Vec::new();
-        for schedule in state.schedules.iter().filter(|_| leads) {
-            // The turn of a changed schedule finishes its snapshot first.
-            let is_free = schedule.volumes.iter().all(|id| !busy.contains(id));
-            let Some(&first) = schedule.volumes.first().filter(|_| is_free) else { continue };
-            let period = schedule.keep.period_start(time);
-            let new = || Progress {
-                schedule: schedule.clone(),
-                period,
-                due: Some(now),
-                pause: PAUSE_MIN,
-                told: None,
-            };
-            let mut progress =
-                before.remove(&first).filter(|old| old.schedule == *schedule).unwrap_or_else(new);
-            if progress.period != period {
-                // A schedule that has missed its turn keeps its place in the queue.
-                let due = progress.due.map_or(now, |due| due.min(now));
-                progress.period = period;
-                progress.due = Some(due);
-                progress.pause = PAUSE_MIN;
+        if leads {
+            for schedule in state.schedules.iter() {
+                // The turn of a changed schedule finishes its snapshot first.
+                let is_free = schedule.volumes.iter().all(|id| !busy.contains(id));
+                let Some(&first) = schedule.volumes.first() else { continue };
+                if !is_free {
+                    continue;
+                }
+                let period = schedule.keep.period_start(time);
+                let new = || Progress {
+                    schedule: schedule.clone(),
+                    period,
+                    due: Some(now),
+                    pause: PAUSE_MIN,
+                    told: None,
+                };
+                let mut progress =
+                    before.remove(&first).filter(|old| old.schedule == *schedule).unwrap_or_else(new);
+                if progress.period != period {
+                    // A schedule that has missed its turn keeps its place in the queue.
+                    let due = progress.due.map_or(now, |due| due.min(now));
+                    progress.period = period;
+                    progress.due = Some(due);
+                    progress.pause = PAUSE_MIN;
+                }
+                due.extend(progress.due.filter(|due| *due <= now).map(|due| (due, first)));
+                known.insert(first, progress);
             }
-            due.extend(progress.due.filter(|due| *due <= now).map(|due| (due, first)));
-            known.insert(first, progress);
         }
         due.sort_unstable();
         for progress in due.iter().take(TURNS_MAX - turns.len()).filter_map(|(_, first)| known.remove(first))
@@ -107,7 +112,9 @@ fn is_in_force(ops: &Operations, schedule: &Schedule) -> bool {
 async fn run(ops: Arc<Operations>, progress: Progress) -> Progress {
     let Progress { schedule, period, pause, told, .. } = progress;
     let failure = turn(&ops, &schedule, &name_at(&schedule.keep, period)).await.err().map(|why| why.text);
-    if let Some(why) = failure.as_ref().filter(|_| failure != told) {
+    if let Some(why) = failure.as_ref()
+        && failure != told
+    {
         let names = ops.state().scheduled_names(&schedule);
         let text = format!("the schedule of {} has failed, and tries again: {why}", names.join(","));
         for name in &names {

@@ -113,12 +113,12 @@ impl Gathered<'_> {
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
             lacks_sentry: self.state.level >= FindingKind::NoSentry.level()
                 && self.answers.get(&n.id).is_some_and(|a| a.lacks_sentry),
-            troubled_devices: self
-                .answers
-                .get(&n.id)
-                .filter(|_| self.state.level >= FindingKind::NoKeeper.level())
-                .map(|a| a.troubled_devices.clone())
-                .unwrap_or_default(),
+            troubled_devices: match self.answers.get(&n.id) {
+                Some(answer) if self.state.level >= FindingKind::NoKeeper.level() => {
+                    answer.troubled_devices.clone()
+                }
+                _ => Vec::new(),
+            },
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }
     }

@@ -47,8 +47,9 @@ fn view(
         && mirror.recovery.is_some_and(|at| !at.is_given_up && report.recovery == Some(at.point));
     let sends = matches!(mirror.role, Role::Source | Role::Leaving { .. });
     let is_diverged = |why: &Trouble| why.kind == TroubleKind::Diverged;
-    let standbys =
-        [report.trouble.clone().filter(|_| protects), report.far_trouble.clone().filter(|_| sends)];
+    let trouble_there = if sends { report.far_trouble.clone() } else { None };
+    let trouble_here = if protects { report.trouble.clone() } else { None };
+    let standbys = [trouble_here, trouble_there];
     let diverged = standbys.into_iter().flatten().find(is_diverged).map(|why| why.text);
     let far_trouble = report.far_trouble.map(|why| why.kind.with(format!("at the far site: {why}")));
     let troubles = [report.trouble, far_trouble].into_iter().flatten().filter(|why| !is_diverged(why));
@@ -57,7 +58,8 @@ fn view(
         links.iter().find_map(|(_, link)| link.stuck.clone().filter(|(role, _)| *role == mirror.role));
     let is_stopping =
         matches!(mirror.role, Role::Leaving { is_closed: false } | Role::Yielding { is_closed: false });
-    let waits = state.mirror_user(mirror).filter(|_| is_stopping).or(stuck.map(|(_, why)| why));
+    let user = if is_stopping { state.mirror_user(mirror) } else { None };
+    let waits = user.or(stuck.map(|(_, why)| why));
     let age = |time| {
         let measured = links.iter().filter_map(|(_, link)| link.age).filter(|age| age.time == time);
         measured.max_by_key(|age| age.watched_s).map_or(now.abs_diff(time), |age| age.age_s)
@@ -91,12 +93,11 @@ fn view(
         link: LinkView {
             node: current.map(|(node, _)| state.node_label(*node)),
             silent_s: contact.map(|contact| now.saturating_sub(contact.time)),
-            failure: links
-                .iter()
-                .filter(|_| current.is_none())
-                .filter_map(|(_, link)| link.failure.clone())
-                .max()
-                .map(|(_, why)| why),
+            failure: if current.is_none() {
+                links.iter().filter_map(|(_, link)| link.failure.clone()).max().map(|(_, why)| why)
+            } else {
+                None
+            },
             congestion: current.and_then(|(_, link)| link.congestion.clone()),
             sent_bytes: sum(|link| link.sent_bytes),
             received_bytes: sum(|link| link.received_bytes),
@@ -104,9 +105,15 @@ fn view(
         },
         blocked: blocked.into_iter().next().map(|why| why.text),
         diverged,
-        far_findings: report.far_findings.filter(|_| current.is_some() || was_just_heard).map(|all| {
-            all.into_iter().map(|finding| FarFindingView { kind: finding.kind, text: finding.text }).collect()
-        }),
+        far_findings: if current.is_some() || was_just_heard {
+            report.far_findings.map(|all| {
+                all.into_iter()
+                    .map(|finding| FarFindingView { kind: finding.kind, text: finding.text })
+                    .collect()
+            })
+        } else {
+            None
+        },
         comparison: mirror
             .comparison
             .as_ref()

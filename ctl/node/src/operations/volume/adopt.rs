@@ -229,7 +229,7 @@ impl AdoptionPlan<'_> {
                 reasons.push(format!("{name}: {refusal}").into());
                 continue;
             }
-            let peer = findings.drbd.as_ref().filter(|_| id != self.first);
+            let peer = if id == self.first { None } else { findings.drbd.as_ref() };
             let pair =
                 source.zip(peer).filter(|(source, peer)| source.relation_of(peer) != Relation::Unrelated);
             if let Some(stale) = pair.and_then(|(source, peer)| why_stale(source, peer)) {
@@ -257,9 +257,8 @@ impl AdoptionPlan<'_> {
         // A node whose inspection failed may hold the other DRBD side, so check for a missing peer only if none failed.
         let are_known = found.values().all(|findings| findings.refusal.is_none());
         let others = found.iter().filter(|(id, _)| **id != self.first).map(|(_, other)| other.drbd.as_ref());
-        if let Some(why) =
-            source.filter(|_| are_known).and_then(|source| why_alone(source, others, self.is_named))
-        {
+        let source = if are_known { source } else { None };
+        if let Some(why) = source.and_then(|source| why_alone(source, others, self.is_named)) {
             reasons.push(RefusalKind::NotInSync.with(format!("{}: {why}", self.name(self.first))));
         }
         if reasons.is_empty() {

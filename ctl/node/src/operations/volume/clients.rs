@@ -33,7 +33,10 @@ pub(crate) async fn detach(ops: &Arc<Operations>, name: &str, client: &str) -> R
         format!("volume {name} is no longer attached by {client}; the primary closes its connections");
     if let Err(refusal) = ops.cluster.submit(op).await {
         let certain = refusal.kind != RefusalKind::Uncertain;
-        let Some(primary) = record.primary.filter(|_| certain) else { return Err(refusal) };
+        let Some(primary) = record.primary else { return Err(refusal) };
+        if !certain {
+            return Err(refusal);
+        }
         let dismissal = calls::Dismiss { volume: id, client: client.to_owned() };
         if ops.cluster.call(primary.node, dismissal, CALL_TIMEOUT).await.is_err() {
             return Err(refusal);

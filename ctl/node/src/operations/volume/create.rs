@@ -88,7 +88,11 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
     let mut turn = match begin(ops, wanted, paused.is_some()).await? {
         Begun::Turn(turn) => turn,
         Begun::Answer(done) => {
-            paused.filter(|_| done.again).into_iter().for_each(|plan| ops.reservations.pause(plan));
+            if done.again
+                && let Some(plan) = paused
+            {
+                ops.reservations.pause(plan);
+            }
             return Ok(done);
         }
     };
@@ -511,7 +515,7 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
         return refused(&why.to_string());
     }
     let configured = sited.as_ref().and_then(|sited| sited.overruled_by(&ops.config)).map(Into::into);
-    let sited = sited.filter(|_| configured.is_none());
+    let sited = if configured.is_none() { sited } else { None };
     let Some(cluster) = state.cluster else { return refused("the cluster is not formed yet") };
     if let Some(home) = new.home.as_ref().filter(|home| !overwrite && ops.config.volumes.contains_key(*home))
     {
@@ -544,7 +548,9 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
             findings.refusal = Some(step);
             findings.earlier = earlier;
         }
-        if let Some(store) = new.geometry.store().filter(|_| findings.refusal.is_none()) {
+        if let Some(store) = new.geometry.store()
+            && findings.refusal.is_none()
+        {
             let (place, sited) = at_site.map_or((place, None), |(place, sited)| (place, Some(sited)));
             let at = StoreLocation::new(place, sited, neighbours);
             let fits = at.check_free().and_then(|()| at.room(new.geometry.size())?.check(store.size));
@@ -620,7 +626,9 @@ async fn discard(ops: &Arc<Operations>, new: NewVolume) -> Result<(), Refusal> {
 impl Handler<calls::Examine> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Examine) -> Result<Inspection, Refusal> {
         let mut findings = examine(self, (*call.new).clone(), call.overwrite).await;
-        if let Some(volume) = findings.earlier.filter(|_| self.state().level >= Level::SPECS) {
+        if let Some(volume) = findings.earlier
+            && self.state().level >= Level::SPECS
+        {
             // The node that led that creation has ended. Once the cluster has given it up, its files are removed.
             let known = Some(pools::submit(&self.cluster, PoolOp::Abandon { volume }).await?);
             findings = examine(self, NewVolume { known, ..(*call.new).clone() }, call.overwrite).await;

@@ -61,7 +61,7 @@ impl Measured {
         let new = state
             .volumes
             .differences(&self.state.volumes)
-            .filter_map(|(_, old, new)| new.filter(|_| old.is_none()));
+            .filter_map(|(_, old, new)| if old.is_none() { new } else { None });
         let new = Vec::from_iter(
             new.flat_map(|v| v.replicas.iter().map(|replica| (replica.node, v.geometry.size()))),
         );

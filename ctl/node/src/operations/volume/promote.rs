@@ -120,7 +120,8 @@ async fn loss(ops: &Arc<Operations>, record: &VolumeRecord) -> String {
         let knows = |name: &str| record.in_sync.iter().any(|m| ops.state().node_label(m.node) == name);
         v.replicas.iter().any(|r| r.node != ops.config.name && knows(&r.node) && r.epoch.is_some())
     });
-    match mine.and_then(|r| r.dirty_bytes).filter(|_| answered) {
+    let dirty_bytes = if answered { mine.and_then(|r| r.dirty_bytes) } else { None };
+    match dirty_bytes {
         Some(bytes) => format!(
             "--force would discard up to {bytes} bytes ({}) that {holders} holds and {} lacks",
             size::bytes(bytes),

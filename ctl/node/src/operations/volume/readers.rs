@@ -99,8 +99,8 @@ async fn is_unread(
     let Some(record) = state.volumes.get(&volume) else { return Ok(true) };
     let Some(primary) = record.primary else { return Ok(true) };
     let is_unasked = |host: &&str| silent.iter().any(|it| it == host) || state.node_by_name(host).is_none();
-    let grants = record.grants.iter().filter(|_| only.is_none());
-    let granted = Vec::from_iter(grants.flat_map(|it| it.hosts()).filter(is_unasked));
+    let grants = if only.is_none() { record.grants.as_ref() } else { None };
+    let granted = Vec::from_iter(grants.iter().flat_map(|it| it.hosts()).filter(is_unasked));
     if granted.is_empty() && (silent.is_empty() || record.geometry.store().is_none()) {
         return Ok(true);
     }

@@ -54,7 +54,9 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
     let state = ops.state();
     let record = find_volume(&state, name)?;
     let standby = state.mirror_of(record.id).filter(|(_, mirror)| mirror.role.is_standby());
-    if let Some((mirror, _)) = standby.filter(|_| size != record.geometry.size()) {
+    if let Some((mirror, _)) = standby
+        && size != record.geometry.size()
+    {
         return Err(RefusalKind::InUse.with(format!(
             "this site is the standby of mirror {mirror}; resize the volume at the source, and this copy follows"
         )));

@@ -67,9 +67,11 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let state = ops.state();
         let leads = ops.cluster.control.leader() == Some(ops.config.id) && ops.cluster.has_lease();
-        let wishes = state.pools.restores.iter().filter(|_| leads && state.services.maintenance.is_none());
-        let volumes: Vec<_> =
-            wishes.filter_map(|(id, restore)| Some((state.volumes.get(id)?, *restore))).collect();
+        let mut volumes = Vec::new();
+        if leads && state.services.maintenance.is_none() {
+            let wishes = state.pools.restores.iter();
+            volumes.extend(wishes.filter_map(|(id, restore)| Some((state.volumes.get(id)?, *restore))));
+        }
         let replicas = volumes.iter().flat_map(|(v, _)| v.replicas.iter().map(move |r| (*v, r.node)));
         // A drained node is expected back, and a leaving one is an operator's matter.
         let behind = replicas.filter(|(v, node)| v.member(*node).is_none() && state.does_full_part(*node));

@@ -58,7 +58,7 @@ pub(super) async fn taken_by_primary(cluster: &Cluster, volume: &VolumeRecord) -
     let own = cluster.report_on(volume.primary?.node, volume.id, CALL_TIMEOUT).await.ok()?;
     let place = own.place(volume.id)?;
     let is_whole = place.taken_bytes >= Some(volume.geometry.size()) && place.path.starts_with("/dev/");
-    place.taken_bytes.filter(|_| !is_whole)
+    if is_whole { None } else { place.taken_bytes }
 }
 
 /// Fails if a pool of `pool_size` bytes would exceed its limit with the replicas that `node` has there, except that of

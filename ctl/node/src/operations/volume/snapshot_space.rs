@@ -120,8 +120,9 @@ async fn reserve_or_plan(
     if wanted.is_none() && size < usual {
         text += ". There is little room, so that is less than usual";
     }
-    if let Some(now) =
-        ops.state().volumes.get(&id).filter(|_| old == 0 && ops.state().level >= Level::STORE_2)
+    if let Some(now) = ops.state().volumes.get(&id)
+        && old == 0
+        && ops.state().level >= Level::STORE_2
     {
         text += &format!(
             ". It {}; `blkrepl volume set {name} --snapshot-limit` changes that",

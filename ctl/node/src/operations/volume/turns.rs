@@ -68,7 +68,7 @@ impl Turn {
         let ticket = random_id().map_err(Refusal::failed)?;
         let call =
             calls::AskTurn { wish: Box::new(TurnWish { wanted: wanted.clone(), by, ticket, resumes }) };
-        let leader = ops.cluster.control.leader().filter(|_| ops.state().level >= Level::SPECS);
+        let leader = if ops.state().level >= Level::SPECS { ops.cluster.control.leader() } else { None };
         let mut from = leader.unwrap_or(by.node);
         let granted = match ops.cluster.call(from, call.clone(), 2 * CALL_TIMEOUT).await {
             Err(CallError::Unanswered(_) | CallError::Unknown(_)) => {
@@ -100,7 +100,8 @@ impl Handler<calls::AskTurn> for Operations {
         let asked = Instant::now();
         let turns = &self.reservations.turns;
         let name = wanted.volume.clone();
-        let copies = wanted.copies.filter(|_| !resumes && self.state().volume_by_name(&name).is_none());
+        let copies =
+            if !resumes && self.state().volume_by_name(&name).is_none() { wanted.copies } else { None };
         // Only a choice of nodes waits for a measurement, which a node that is away delays.
         let mut measured = None;
         if copies.is_some() {

@@ -56,9 +56,12 @@ impl Case {
         let primary = self.primary_status(volume);
         let own = primary.and(volume.primary).and_then(|primary| self.own(volume, primary.node));
         let rollback =
-            own.and_then(|own| own.points.as_ref()?.rollback.as_ref()).filter(|_| self.has_quorum());
+            if self.has_quorum() { own.and_then(|own| own.points.as_ref()?.rollback.as_ref()) } else { None };
         let is_serving = primary.is_some_and(|status| status.serving);
-        let unfinished = || Some(Refusal::from(volume.check_finished().err().filter(|_| is_serving)?).text);
+        let unfinished = || match volume.check_finished() {
+            Err(why) if is_serving => Some(Refusal::from(why).text),
+            _ => None,
+        };
         let closed = rollback.map(|to| text::rollback(&volume.name, to)).or_else(unfinished);
         let served = is_serving && closed.is_none();
         let nodes = state.nodes.keys().copied().filter(|node| only.is_none_or(|only| only == *node));
@@ -316,7 +319,7 @@ impl Case {
 
     fn service(&self, name: &str, before: &Service, end: &Forecast) -> ServiceOutcome {
         let after = &end.state.services.by_name[name];
-        let run = after.run.as_ref().filter(|_| end.has_quorum);
+        let run = if end.has_quorum { after.run.as_ref() } else { None };
         let idle = end.state.volumes_of(after).find(|volume| end.server(volume.id).is_none());
         let idle = idle.map(|volume| format!("volume {} is not served", volume.name));
         let text = match run {

@@ -326,7 +326,8 @@ impl Trust {
         if socket.peek(&mut first).await? == 0 {
             return Err(TlsError::Io(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        match self.identity().filter(|_| blkrepl_tls::begins_handshake(first[0])) {
+        let identity = if blkrepl_tls::begins_handshake(first[0]) { self.identity() } else { None };
+        match identity {
             Some(identity) => {
                 let (stream, proof) = blkrepl_tls::accept(socket, &identity, purpose).await?;
                 Ok((PeerConnection::Tls(stream), Some(proof)))

@@ -48,7 +48,9 @@ async fn renew(trust: &Trust) {
         if !saved {
             let result = trust.save_certificates().await;
             saved = result.is_ok();
-            if let Some(error) = result.err().filter(|_| !warned) {
+            if let Some(error) = result.err()
+                && !warned
+            {
                 tracing::warn!("{error:#}; `blkrepl map` needs it, so it is tried again");
             }
             warned = !saved;

@@ -60,7 +60,10 @@ pub(crate) fn next_run(
     let source = wanted.repair.then(|| primary.to_owned());
     let by_majority = wanted.repair && wanted.from.is_none() && shape.has_votes();
     let new = VerifyRun { by_majority, ..VerifyRun::new(source, shape.size, now) };
-    let Some(run) = before.filter(|_| !wanted.restart) else { return Ok(Some(new)) };
+    let Some(run) = before else { return Ok(Some(new)) };
+    if wanted.restart {
+        return Ok(Some(new));
+    }
     let is_same = if run.by_majority { by_majority } else { run.repair_from == new.repair_from };
     match (run.state, &run.repair_from) {
         (RunState::Running, _) if is_same || !wanted.repair => Ok(None),

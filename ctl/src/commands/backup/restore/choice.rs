@@ -36,9 +36,12 @@ impl RestoreArgs {
 
     /// What `--volume` names. In place, the present name of a volume stands for the name that it had in the backup.
     fn named(&self, invocation: &Invocation, all: &[Backup<'_>]) -> Result<Option<Vec<String>>> {
-        let Some(names) = self.volume.as_ref().filter(|_| self.in_place && self.names.is_none()) else {
+        let Some(names) = self.volume.as_ref() else {
             return Ok(self.volume.clone());
         };
+        if !self.in_place || self.names.is_some() {
+            return Ok(self.volume.clone());
+        }
         let status = invocation.status()?;
         let former = |name: &String| {
             let id = &status.volume(name)?.id;

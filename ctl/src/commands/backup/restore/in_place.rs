@@ -78,7 +78,11 @@ impl Restore<'_> {
             return Err(RefusalKind::InUse.with(text).into());
         }
         let fill = volume.fill.as_ref();
-        volume.unfinished().filter(|_| fill.is_some_and(|fill| fill.before.is_none())).map_or(Ok(()), Err)?;
+        if let Some(refusal) = volume.unfinished()
+            && fill.is_some_and(|fill| fill.before.is_none())
+        {
+            return Err(refusal.into());
+        }
         let mut kin =
             self.directory.manifest().images.iter().filter(|other| other.volume_id == image.volume_id);
         let is_heir = fill.is_some_and(|fill| kin.any(|other| self.source(other).0 == fill.source));

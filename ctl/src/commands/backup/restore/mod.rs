@@ -167,13 +167,14 @@ impl RestoreArgs {
             lines.extend(
                 loss.as_ref().map(|loss| format!("{name} IS NOT WHOLE: {loss}; check its file system")),
             );
-            let known = problems.get(&*image.file).filter(|_| self.confirm.is_dry_run());
+            let known = if self.confirm.is_dry_run() { problems.get(&*image.file) } else { None };
             lines.extend(known.map(|why| format!("{name} would not be whole: {why}")));
             let is_newest = all
                 .iter()
                 .rfind(|it| it.image_of(&image.volume).is_some())
                 .is_some_and(|it| it.id() == image.id);
-            let other = others.remove(&image.volume).filter(|_| self.at.is_none() && is_newest);
+            let other = others.remove(&image.volume);
+            let other = if self.at.is_none() && is_newest { other } else { None };
             lines.extend(other.map(|note| format!("{note}; --at chooses one of those")));
             volumes.push(RestoredVolume { image: ImageView::of(image, loss.as_ref()), name, before });
         }

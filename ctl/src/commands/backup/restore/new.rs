@@ -29,8 +29,10 @@ impl Restore<'_> {
         let filled = self.stop(&services).and_then(|()| self.fill_all(parts, &setup, &status));
         self.start(&mut services, parts)?;
         let mut lines = filled?;
-        for name in empty.iter().filter(|_| !self.args.confirm.is_dry_run()) {
-            self.delete_blank_snapshots(name).unwrap_or_else(console::err);
+        if !self.args.confirm.is_dry_run() {
+            for name in empty.iter() {
+                self.delete_blank_snapshots(name).unwrap_or_else(console::err);
+            }
         }
         self.set_up(setup, &status, parts, &mut lines, &mut services)?;
         Ok((lines, services))

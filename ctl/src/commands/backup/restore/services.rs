@@ -23,19 +23,21 @@ impl Restore<'_> {
 
     /// Stops services, and waits until they have left their volumes.
     pub(super) fn stop(&self, services: &[String]) -> Result<()> {
-        for name in services.iter().filter(|_| !self.args.confirm.is_dry_run()) {
-            self.steer(name, &ServiceAction::Stop)?;
-            console::err(format_args!("stopping service {name}"));
-            let ended = action::wait(self.invocation, name, &ServiceAction::Stop, None);
-            let all = action::all(self.invocation)?;
-            let service = action::find(&all, name)?;
-            if service.state != ServiceState::Stopped {
-                ended?;
+        if !self.args.confirm.is_dry_run() {
+            for name in services.iter() {
+                self.steer(name, &ServiceAction::Stop)?;
+                console::err(format_args!("stopping service {name}"));
+                let ended = action::wait(self.invocation, name, &ServiceAction::Stop, None);
+                let all = action::all(self.invocation)?;
+                let service = action::find(&all, name)?;
+                if service.state != ServiceState::Stopped {
+                    ended?;
+                }
+                service
+                    .volumes
+                    .iter()
+                    .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
             }
-            service
-                .volumes
-                .iter()
-                .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
         }
         Ok(())
     }

@@ -49,7 +49,9 @@ impl Restore<'_> {
             .for_each(|(key, value)| _ = spec.labels.entry(key.clone()).or_insert(Some(value.clone())));
         let nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.kind == NodeKind::Data));
         let has_pool = nodes.iter().all(|node| node.storage.iter().any(|storage| storage.pool == old.pool));
-        wanted.pool = wanted.pool.take().or(old.pool.clone().filter(|_| has_pool));
+        if has_pool && wanted.pool.is_none() {
+            wanted.pool.clone_from(&old.pool);
+        }
         if wanted.replicas.is_empty()
             && wanted.disks.is_empty()
             && (1..nodes.len()).contains(&old.replicas.len())
@@ -110,7 +112,10 @@ impl Restore<'_> {
             let is_free = |name: &String| {
                 is_restored(name) && status.volume(name).is_none_or(|it| it.schedule.is_none())
             };
-            let Some(keep) = schedule.keep.filter(|_| volumes.iter().all(is_free)) else { continue };
+            let Some(keep) = schedule.keep else { continue };
+            if !volumes.iter().all(is_free) {
+                continue;
+            }
             lines.push(format!("a snapshot schedule of {} that keeps {keep}", volumes.join(",")));
             requests.push(
                 request::SnapshotSchedule {
@@ -122,12 +127,14 @@ impl Restore<'_> {
                 .into(),
             );
         }
-        for request in requests.iter().filter(|_| !self.args.confirm.is_dry_run()) {
-            self.invocation.finish(request, ANSWER_TIMEOUT, None).map_err(|error| {
-                retold(&error, |why| {
-                    format!("the volumes are restored, but {why}. Then repeat this with --if-missing")
-                })
-            })?;
+        if !self.args.confirm.is_dry_run() {
+            for request in requests.iter() {
+                self.invocation.finish(request, ANSWER_TIMEOUT, None).map_err(|error| {
+                    retold(&error, |why| {
+                        format!("the volumes are restored, but {why}. Then repeat this with --if-missing")
+                    })
+                })?;
+            }
         }
         lines.extend(self.left_stopped(parts, starting)?);
         let lost =

@@ -88,7 +88,9 @@ impl ContentArgs {
         let is_same = |volume: &&VolumeView| {
             volume.name == name && volume.fill.as_ref().is_some_and(|fill| fill.source == record.source)
         };
-        if let Some(volume) = status.volumes.iter().find(is_same).filter(|_| wanted.if_missing) {
+        if let Some(volume) = status.volumes.iter().find(is_same)
+            && wanted.if_missing
+        {
             wanted.check_same(volume)?;
             return Ok(done_with(
                 volume,

@@ -359,7 +359,9 @@ impl Mirror {
                 self.is_blank = false;
             }
             (Step::Outlined(far), role) => {
-                if let Some(far) = far.as_ref().filter(|_| role == STANDBY) {
+                if let Some(far) = far.as_ref()
+                    && role == STANDBY
+                {
                     self.roster.service.clone_from(&far.service);
                 }
                 self.roster.far = far;

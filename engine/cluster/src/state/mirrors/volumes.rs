@@ -187,7 +187,10 @@ impl ClusterState {
 
     /// The record of a source with the volumes of its service; `None` if it has no service, or cannot follow it.
     fn with_volumes_of_service(&self, name: &str, mirror: &Mirror) -> Option<Mirror> {
-        let service = mirror.roster.service.as_ref().filter(|_| mirror.role == Role::Source)?;
+        if mirror.role != Role::Source {
+            return None;
+        }
+        let service = mirror.roster.service.as_ref()?;
         let wanted = Vec::from_iter(self.volumes_of(self.services.named(service)?.1).map(|volume| volume.id));
         let mut next = mirror.clone();
         if BTreeSet::from_iter(&wanted) == BTreeSet::from_iter(&mirror.volumes) {

@@ -155,7 +155,8 @@ fn is_address(text: &str) -> bool {
 pub fn url_parts(url: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let server = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
-    let host = match server.rsplit_once(':').filter(|_| !server.ends_with(']')) {
+    let with_port = if server.ends_with(']') { None } else { server.rsplit_once(':') };
+    let host = match with_port {
         Some((host, port)) => port.parse::<u16>().ok().and(Some(host))?,
         None => server,
     };

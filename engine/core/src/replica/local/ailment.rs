@@ -74,7 +74,8 @@ impl Local {
     /// The disk error for which clients' writes have lately failed, or wait.
     pub(crate) fn write_trouble(&self) -> Option<String> {
         let refused = self.refusal.filter(|(_, at)| self.now.since(*at) < REFUSAL_SHOWN_FOR);
-        let ails = self.ailment.as_ref().filter(|_| self.is_only_member()).map(|ailment| ailment.last);
+        let ails =
+            if self.is_only_member() { self.ailment.as_ref().map(|ailment| ailment.last) } else { None };
         refused.or(ails).map(|(kind, _)| kind.to_string())
     }
 

@@ -17,7 +17,7 @@ impl Local {
 
     /// The store that the config names, unless that is out of date.
     pub(crate) fn named_store(&self) -> Option<Store> {
-        self.config.as_ref()?.geometry.store().filter(|_| !self.knows_newer_store())
+        if self.knows_newer_store() { None } else { self.config.as_ref()?.geometry.store() }
     }
 
     /// True if the config names a store that this replica does not use yet, or uses at a smaller size.

@@ -310,7 +310,7 @@ impl IntentBook {
             while let Some(old) = self.next_old(store, at, end, room) {
                 store.clear_intents(old);
                 at = old.start + old.count;
-                room = room - old.count;
+                room -= old.count;
             }
         }
         !clearing.regions.is_empty()
@@ -334,7 +334,7 @@ impl IntentBook {
                 let blocks = self.geometry.blocks_of_regions(run.start, run.count);
                 tickets.extend(save_bitmaps(store, blocks));
                 sums_tickets.extend(sums.save_for_clearing(blocks));
-                room = room - run.count;
+                room -= run.count;
                 self.hand = run.start + run.count;
                 regions.push(run);
             }

@@ -152,7 +152,7 @@ impl MetaStore {
         self.wanted.retain(|key| key.store == 0);
         self.groups.retain(|key, state| key.store == 0 || state.in_flight);
         self.shape = None;
-        self.stores = self.stores + 1;
+        self.stores += 1;
     }
 
     fn key(&self, bitmap: &PagedBitmap, part: Part, group: u32) -> GroupKey {

@@ -85,7 +85,9 @@ impl Local {
         let full_size = peer.echo.wants_full_size(now);
         peer.last_sent = now;
         peer.echo.sends(now, own_reign.is_some() && full_size);
-        if let Some(reign) = own_reign.filter(|_| full_size) {
+        if let Some(reign) = own_reign
+            && full_size
+        {
             self.send(session.id, padding(reign, slot));
         }
         self.send(session.id, PeerMsg::Ping);

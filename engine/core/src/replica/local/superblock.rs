@@ -35,7 +35,10 @@ impl Local {
         let runs = self.store.dirty_for_anyone();
         for slot in self.store.slots() {
             let is_replica = slot != CHANGE_SLOT || self.snapshot_store().is_none();
-            let Some(bitmap) = self.store.dirty_mut(slot).filter(|_| is_replica) else { continue };
+            let Some(bitmap) = self.store.dirty_mut(slot) else { continue };
+            if !is_replica {
+                continue;
+            }
             for run in &runs {
                 bitmap.set_range(run.start, run.count);
             }

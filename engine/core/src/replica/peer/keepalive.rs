@@ -49,7 +49,10 @@ impl Echo {
 
     /// How long the last full-size frame has been unanswered; zero once any such frame is known to have arrived.
     pub(super) fn unproven(&self, now: Nanos) -> Duration {
-        self.full_size.filter(|_| !self.proven).map_or(Duration::ZERO, |(_, at)| now.since(at))
+        match self.full_size {
+            Some((_, at)) if !self.proven => now.since(at),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Restarts the ping timer when the peer acknowledges a request: the path works, and the pings are only queued

@@ -67,9 +67,12 @@ impl Primary {
     /// If this replica ails, proposes that a member takes over which has committed all refused writes. True if there is
     /// such a member. The primary serves again only if the proposal has failed or is void [R18].
     pub(super) fn yields(&mut self, local: &mut Local) -> bool {
-        let Some(ailment) = local.ailment.as_ref().filter(|_| !self.must_flush_to_yield(local)) else {
+        let Some(ailment) = local.ailment.as_ref() else {
             return false;
         };
+        if self.must_flush_to_yield(local) {
+            return false;
+        }
         let lacks = |member: &Member| {
             self.refused.iter().any(|(seq, _)| self.parts[seq].waiting.contains(member.node))
         };

@@ -19,7 +19,7 @@ const STARTED_MAX: usize = 4096;
 
 /// True if the bytes lie in the store. Only the copier asks for those; the driver refuses clients that do.
 fn is_in_store(local: &Local, bytes: ByteRange) -> bool {
-    let end = bytes.offset.checked_add(bytes.len).filter(|_| bytes.offset >= STORE_OFFSET);
+    let end = if bytes.offset >= STORE_OFFSET { bytes.offset.checked_add(bytes.len) } else { None };
     local.snapshot_store().zip(end).is_some_and(|(store, end)| end <= STORE_OFFSET + store.size)
 }
 

@@ -7,6 +7,7 @@
 //! A client's flush needs no round if every committed write is stable already [R32]: because the write was durable, or
 //! because each replica has said so in its acknowledgement.
 
+use super::node_set::NodeSet;
 use super::{FlushRound, Primary, Stage};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::ReplyData;
@@ -132,7 +133,7 @@ impl Primary {
         let spare = std::mem::take(&mut self.spare_queue);
         let ops = std::mem::replace(&mut self.flush_queue, spare);
         let locally = mutated(Mutation::FlushOnlyLocally);
-        let waiting = self.acks.keys().copied().filter(|_| !locally).collect();
+        let waiting = if locally { NodeSet::default() } else { self.acks.keys().copied().collect() };
         let reign = self.reign;
         let id = local.request_id();
         let ticket = local.flusher.request();

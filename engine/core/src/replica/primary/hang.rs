@@ -49,7 +49,8 @@ impl Primary {
             let id = local.request_id();
             self.probe = Some(Probe { id, sent: now, writes_acked: local.writes_acked });
             for member in local.other_members() {
-                let session = self.reported_session(local, member.node).filter(|_| local.stays(member));
+                let session =
+                    if local.stays(member) { self.reported_session(local, member.node) } else { None };
                 session.into_iter().for_each(|session| local.send(session, PeerMsg::Flush { reign, id }));
             }
         }
@@ -92,7 +93,9 @@ impl Primary {
         let is_flush = self.round.as_ref().is_some_and(|round| round.waiting.contains(node));
         let now = local.now;
         let hangs = self.hangs(local, node).is_some();
-        if let Some(peer) = local.peers.get_mut(&node).filter(|_| hangs) {
+        if let Some(peer) = local.peers.get_mut(&node)
+            && hangs
+        {
             peer.late = Some(LateAnswer { since: now.before(peer.stall.present()), is_flush });
         }
     }

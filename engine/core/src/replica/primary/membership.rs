@@ -80,8 +80,8 @@ impl Primary {
     /// Recomputes the ack set.
     pub(super) fn refresh_acks(&mut self, local: &mut Local) {
         let others = local.other_members();
-        let joining = self.member_joining().filter(|_| !mutated(Mutation::R4));
-        let leaving = self.member_leaving().filter(|_| mutated(Mutation::RemoveBeforeCommit));
+        let joining = if mutated(Mutation::R4) { None } else { self.member_joining() };
+        let leaving = if mutated(Mutation::RemoveBeforeCommit) { self.member_leaving() } else { None };
         let entered = self.targets.iter().filter(|(_, t)| t.in_ack_set());
         self.acks = entered
             .map(|(node, t)| (*node, t.incarnation))

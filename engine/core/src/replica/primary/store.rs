@@ -47,7 +47,7 @@ impl Primary {
 
     /// Gives a joiner the change map in place of its own [P11].
     pub(super) fn send_changes(&self, local: &mut Local, session: SessionId) {
-        let map = local.store.dirty(CHANGE_SLOT).filter(|_| local.snapshot_store().is_some());
+        let map = if local.snapshot_store().is_some() { local.store.dirty(CHANGE_SLOT) } else { None };
         let Some(runs) = map.map(|map| map.coarse_runs(RUNS_MAX)) else { return };
         local.send_runs(session, self.reign, RunsKind::Changes, &[]);
         local.send_runs(session, self.reign, RunsKind::Dirty(CHANGE_SLOT), &runs);
@@ -68,9 +68,12 @@ impl Primary {
     /// Proposes to give the store up, if it is broken. The live volume comes first, and cannot wait for the store.
     pub(super) fn drops_store(&mut self, local: &mut Local) -> bool {
         let broken = local.broken_store.filter(|id| local.named_store().is_some_and(|named| named.id == *id));
-        let Some(id) = broken.filter(|_| local.failure.is_none() && self.handover.is_none()) else {
+        let Some(id) = broken else {
             return false;
         };
+        if local.failure.is_some() || !self.handover.is_none() {
+            return false;
+        }
         self.propose(local, ProposalKind::DropStore(id));
         true
     }

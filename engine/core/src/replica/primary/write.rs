@@ -275,20 +275,22 @@ impl Primary {
                 local_done: false,
                 local_lock,
                 local_issued: is_granted,
-                waiting: self.acks.keys().copied().filter(|_| !is_local).collect(),
+                waiting: if is_local { NodeSet::default() } else { self.acks.keys().copied().collect() },
             };
             if is_granted {
                 part.issue(local, seq);
             }
             self.parts.insert(seq, part);
         }
-        for seq in (first..self.next_seq.0).map(WriteSeq).filter(|_| !is_local) {
-            let blocks = self.parts[&seq].blocks;
-            self.joiners_need(local, seq, blocks);
-            local.mark_missing(blocks);
-            self.send_to_all(local, seq);
-            if mutated(Mutation::ReorderOverlapping) {
-                self.send_older_again(local, seq);
+        if !is_local {
+            for seq in (first..self.next_seq.0).map(WriteSeq) {
+                let blocks = self.parts[&seq].blocks;
+                self.joiners_need(local, seq, blocks);
+                local.mark_missing(blocks);
+                self.send_to_all(local, seq);
+                if mutated(Mutation::ReorderOverlapping) {
+                    self.send_older_again(local, seq);
+                }
             }
         }
     }

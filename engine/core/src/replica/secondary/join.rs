@@ -77,7 +77,9 @@ impl Secondary {
     }
 
     pub(super) fn pump_joining(&mut self, local: &mut Local) {
-        if let Some(asked) = self.joining.postponed.filter(|_| !local.awaits_force()) {
+        if let Some(asked) = self.joining.postponed
+            && !local.awaits_force()
+        {
             self.joining.postponed = None;
             self.resync_asked(local, asked);
         }

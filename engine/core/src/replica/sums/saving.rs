@@ -227,7 +227,10 @@ impl Table {
             saving.round = Some(RoundStep::Groups);
             return true;
         }
-        let Some(cursor) = saving.cursor.filter(|_| saving.queue.is_empty()) else { return false };
+        let Some(cursor) = saving.cursor else { return false };
+        if !saving.queue.is_empty() {
+            return false;
+        }
         saving.queue.extend(self.groups.unsaved().range(cursor..).take(256));
         saving.cursor = saving.queue.last().map(|last| last + 1);
         saving.is_sweep_awaited &= saving.cursor.is_some();
@@ -309,7 +312,7 @@ impl Table {
             RoundStep::Groups | RoundStep::Flush | RoundStep::Record { .. } => return None,
         }
         saving.round = None;
-        saving.rounds_done = saving.rounds_done + 1;
+        saving.rounds_done += 1;
         None
     }
 

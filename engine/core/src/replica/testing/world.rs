@@ -253,7 +253,7 @@ impl World {
         let geometry = self.config.geometry;
         let mine = self.config.slot(id).unwrap();
         // The first primary of a new volume is recorded as a member when its metadata is created.
-        let first = self.config.member(id).filter(|_| self.config.epoch == Epoch(1));
+        let first = if self.config.epoch == Epoch(1) { self.config.member(id) } else { None };
         let superblock = Superblock {
             cluster: self.config.cluster,
             volume: self.config.volume,
@@ -348,7 +348,11 @@ impl World {
             },
             now,
         }));
-        n.replica.iter_mut().filter(|_| self.options.hashes).for_each(|replica| replica.allow_hashes(now));
+        if self.options.hashes
+            && let Some(replica) = &mut n.replica
+        {
+            replica.allow_hashes(now);
+        }
         n.seen = LogIndex(0);
         n.lease_until = 0;
         n.stopped = false;

@@ -61,7 +61,9 @@ fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
 fn give_up(world: &mut World, site: usize) {
     let cluster = &world.sites[site];
     let has_stopped = cluster.report.trouble.as_ref().is_some_and(|why| why.kind == TroubleKind::Diverged);
-    if let Some(recovery) = cluster.record().and_then(|record| record.recovery).filter(|_| has_stopped) {
+    if let Some(recovery) = cluster.record().and_then(|record| record.recovery)
+        && has_stopped
+    {
         world.require(world.was_damaged(), "the standby stops the passes without a cause");
         let _may_be_refused = world.commit(site, Change::GiveUp(recovery.point));
     }
@@ -440,7 +442,9 @@ impl Run {
         self.tasks.iter_mut().for_each(|task| task.frozen_until = 0);
         for _ in 0..CALM_ROUNDS_MAX {
             self.run_for(CALM_ROUND_STEPS, |run| run.caught_up().is_some());
-            if let Some(standby) = self.caught_up().filter(|_| self.is_clean()) {
+            if let Some(standby) = self.caught_up()
+                && self.is_clean()
+            {
                 self.world.borrow_mut().cover("caught up");
                 self.decay(standby);
                 return self.delete(standby);

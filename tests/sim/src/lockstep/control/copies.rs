@@ -120,10 +120,15 @@ impl World<'_> {
     /// No clone outlasts its calm; an outcast whose new store is admitted is none any more.
     pub(super) fn watch_copies(&mut self) -> Result<(), Broken> {
         let is_late = self.cluster.now.get() + S > self.copies.calm_until;
-        if let Some((id, _)) = self.cluster.machines.range(CLONES..).next().filter(|_| is_late) {
+        if let Some((id, _)) = self.cluster.machines.range(CLONES..).next()
+            && is_late
+        {
             return Err(Broken { what: "R30", text: format!("clone {id} runs beside its original") });
         }
-        let Some(id) = self.outcast.filter(|_| self.copies.is_rejoining()) else { return Ok(()) };
+        let Some(id) = self.outcast else { return Ok(()) };
+        if !self.copies.is_rejoining() {
+            return Ok(());
+        }
         let store = self.cluster.machines[&id].store;
         let is_admitted = |state: &ClusterState| {
             state.retired.contains(&NodeId(id))
@@ -139,10 +144,10 @@ impl World<'_> {
 
     /// The next step by which the outcast rejoins: a token, a new store, its admission.
     pub(super) fn rejoin(&mut self, at: u64, state: &ClusterState, node: NodeId) {
-        let (Some(cluster), key, id) = (state.cluster.filter(|_| state.level >= Level::REJOINING), 9, node.0)
-        else {
-            return;
-        };
+        let cluster = if state.level >= Level::REJOINING { state.cluster } else { None };
+        let Some(cluster) = cluster else { return };
+        let key = 9;
+        let id = node.0;
         if !state.invitations.contains_key(&node) {
             return self.submit(at, "invite again", ClusterOp::InviteAgain { node, key, expires: 1 });
         }

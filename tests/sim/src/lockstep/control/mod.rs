@@ -445,7 +445,9 @@ impl<'t> World<'t> {
             Todo::Operate => self.operate(),
             Todo::Fault if self.faulty => {
                 let fault = self.plan.next(&mut self.rng);
-                if let Some(fault) = fault.filter(|_| self.cluster.now.get() >= self.copies.calm_until) {
+                if let Some(fault) = fault
+                    && self.cluster.now.get() >= self.copies.calm_until
+                {
                     self.inject(fault);
                 }
                 let pause = self.plan.pause(&mut self.rng);

@@ -79,7 +79,10 @@ impl Sites<'_> {
     fn unmatched(&self, service: &OutlinedService) -> Option<(String, String)> {
         let name = &service.name;
         let [source, standby] = self.called;
-        let site = self.standby.filter(|_| service.is_bound)?;
+        if !service.is_bound {
+            return None;
+        }
+        let site = self.standby?;
         let twin = twin(service, site);
         if let Some(far) = twin.filter(|far| {
             far.volumes != service.volumes || far.has_others && !service.has_others && !far.is_enabled
@@ -114,7 +117,10 @@ impl Sites<'_> {
                 advice,
             ));
         }
-        let (why, advice) = hindrance(name, twin, standby).filter(|_| service.is_enabled)?;
+        if !service.is_enabled {
+            return None;
+        }
+        let (why, advice) = hindrance(name, twin, standby)?;
         Some((format!("service {name} would run nowhere after a switch or takeover: {why}"), advice))
     }
 
@@ -123,7 +129,10 @@ impl Sites<'_> {
         let twin = twin(service, self.source);
         let is_missed =
             service.is_bound && service.is_enabled && !twin.is_some_and(|far| far.has_served && far.has_node);
-        let (why, advice) = hindrance(&service.name, twin, self.called[0]).filter(|_| is_missed)?;
+        if !is_missed {
+            return None;
+        }
+        let (why, advice) = hindrance(&service.name, twin, self.called[0])?;
         Some((format!("service {} runs nowhere: {why}", service.name), advice))
     }
 }

@@ -205,6 +205,9 @@ fn look(ops: &Operations, place: &Place, Location { new, data }: &Location) -> R
 
 /// Describes the user of a regular file, without a final full stop. A disk's user is detected when the disk is opened.
 fn user_of_file(data: &Path) -> Option<String> {
-    let user = file_users::user_of(data).filter(|_| data.is_file())?;
+    if !data.is_file() {
+        return None;
+    }
+    let user = file_users::user_of(data)?;
     Some(format!("{} is in use: {user}", data.display()))
 }

@@ -48,11 +48,13 @@ async fn follow_runs(ops: Arc<Operations>) {
         let state = states.borrow_and_update().clone();
         // Do nothing until this incarnation is registered: an older state may lack a volume, whose record would then be
         // deleted.
-        for id in records.volumes().into_iter().filter(|_| state.is_newest(ops.cluster.me())) {
-            if replica_here(&ops.cluster, &state, id).is_err() {
-                records.forget(id).await;
-            } else if records.runs(id) && driven.insert(id) {
-                tasks.spawn(drive(Arc::clone(&ops), id));
+        if state.is_newest(ops.cluster.me()) {
+            for id in records.volumes().into_iter() {
+                if replica_here(&ops.cluster, &state, id).is_err() {
+                    records.forget(id).await;
+                } else if records.runs(id) && driven.insert(id) {
+                    tasks.spawn(drive(Arc::clone(&ops), id));
+                }
             }
         }
         tokio::select! {
@@ -162,7 +164,9 @@ impl Driver {
         let end = volume.geometry.blocks();
         let block_size = u64::from(volume.geometry.block_size());
         let from = run.done_bytes / block_size;
-        if let Some(store) = volume.geometry.store_blocks().filter(|_| from >= end) {
+        if let Some(store) = volume.geometry.store_blocks()
+            && from >= end
+        {
             let done = run.snapshot_space.unwrap_or_default().done_bytes / block_size;
             let rest = BlockRange::between(store.start.0 + done.min(store.count - 1), store.end());
             return (vec![rest], store.end());

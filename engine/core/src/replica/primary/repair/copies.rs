@@ -132,7 +132,10 @@ impl Primary {
 
     /// Handles the sums of the content that was fetched or offered: those of one kind, and then the other [C5, C15].
     pub(crate) fn remedy_summed(&mut self, local: &mut Local, id: JobId, values: &[u32]) {
-        let Some(job) = self.repairs.jobs.get_mut(&id).filter(|_| local.failure.is_none()) else { return };
+        let Some(job) = self.repairs.jobs.get_mut(&id) else { return };
+        if local.failure.is_some() {
+            return;
+        }
         let Step::Prove(from) = job.step else {
             unreachable!("a job has asked for sums during {:?}", job.step)
         };
@@ -198,7 +201,7 @@ impl Primary {
             }
         }
         local.release_payload(content);
-        job.piece.next = job.piece.next + job.piece.wanted.len();
+        job.piece.next += job.piece.wanted.len();
         job.step = Step::Judge;
         if job.piece.next < job.piece.checks().len() {
             self.advance_job(local, id)

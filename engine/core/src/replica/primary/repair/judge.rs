@@ -26,9 +26,12 @@ impl Primary {
         result: Result<DiskResult, DiskErrorKind>,
         checks: &[BlockSums],
     ) {
-        let Some(job) = self.repairs.jobs.get_mut(&id).filter(|_| local.failure.is_none()) else {
+        let Some(job) = self.repairs.jobs.get_mut(&id) else {
             return local.discard_read(result);
         };
+        if local.failure.is_some() {
+            return local.discard_read(result);
+        }
         let failing = checks.iter().position(BlockSums::fails).zip(checks.iter().rposition(BlockSums::fails));
         match (job.step, result) {
             (Step::Accept, Ok(DiskResult::Read { payload, .. })) => {

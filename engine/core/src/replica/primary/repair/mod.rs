@@ -130,7 +130,7 @@ impl Primary {
             _ => Cause::Suspect,
         };
         op.stage = Stage::Repair;
-        op.tries = op.tries + 1;
+        op.tries += 1;
         let job =
             Job { waiter: Some(waiter), lock: op.lock.take(), later: pieces, ..Job::new(op.blocks, cause) };
         let id = self.repairs.add(local, job);
@@ -187,7 +187,10 @@ impl Primary {
 
     /// Takes the steps of a job that need no waiting.
     fn advance_job(&mut self, local: &mut Local, id: JobId) {
-        let Some(job) = self.repairs.jobs.get(&id).filter(|_| local.failure.is_none()) else { return };
+        let Some(job) = self.repairs.jobs.get(&id) else { return };
+        if local.failure.is_some() {
+            return;
+        }
         match job.step {
             Step::Queued if self.may_repair(local) => self.lock_job(local, id),
             Step::Judge => self.judge(local, id),

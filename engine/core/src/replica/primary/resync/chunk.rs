@@ -87,7 +87,7 @@ impl Primary {
         while chunks > 0 && blocks > 0 {
             let Some(range) = self.next_range(local, node) else { return };
             self.begin_chunk(local, node, range);
-            chunks = chunks - 1;
+            chunks -= 1;
             blocks = blocks.saturating_sub(range.count);
         }
     }
@@ -225,7 +225,7 @@ impl Primary {
         let chunk = self.chunk(node, id).expect("beginning a heal ends no chunk");
         chunk.granted = false;
         chunk.wanted = None;
-        chunk.heals = chunk.heals + 1;
+        chunk.heals += 1;
         let old = std::mem::replace(&mut chunk.lock, lock);
         for owner in self.locks.release(old) {
             self.range_granted(local, owner);

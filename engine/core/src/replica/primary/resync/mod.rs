@@ -310,10 +310,16 @@ impl Primary {
 
     /// The session and the scope of a resync of `node` that needs nothing but a turn to begin.
     fn due_resync(&self, local: &Local, node: NodeId) -> Option<(SessionId, ResyncScope)> {
-        let session = self.reported_session(local, node).filter(|_| self.may_resync(local, node))?;
+        if !self.may_resync(local, node) {
+            return None;
+        }
+        let session = self.reported_session(local, node)?;
         let config = local.config.as_ref().expect("a primary has a config");
         let peer = &local.peers[&node];
-        let report = peer.report.filter(|_| peer.refused.is_none() && local.may_be_resynced(node))?;
+        if peer.refused.is_some() || !local.may_be_resynced(node) {
+            return None;
+        }
+        let report = peer.report?;
         // Only the first primary, in its first incarnation, knows that no other source has copied to the replica. If
         // that primary was reopened, it has forgotten even its own resyncs of the replica.
         let copied_to = peer.copied_to;

@@ -63,7 +63,10 @@ pub(super) fn chunks_of(shares: u8, window: usize) -> usize {
 impl Primary {
     /// What the resync of `node` asks of the node's queue; `None` if no resync is due, or if it has no blocks left.
     pub(crate) fn resync_claim(&self, local: &Local, node: NodeId) -> Option<ResyncClaim> {
-        let copies = local.config.as_ref().filter(|_| local.failure.is_none())?.in_sync.len();
+        if local.failure.is_some() {
+            return None;
+        }
+        let copies = local.config.as_ref()?.in_sync.len();
         let Some(target) = self.targets.get(&node) else {
             let (_, scope) = self.due_resync(local, node)?;
             if matches!(scope, ResyncScope::Refused(_)) || local.lacks_nothing(node, &scope) {
