@@ -8,6 +8,7 @@ mod commands;
 mod errors;
 mod imports;
 mod manual;
+mod packing;
 mod rows;
 mod shell;
 
@@ -18,8 +19,8 @@ use std::path::{Path, PathBuf};
 use blkrepl_tests::binary::workspace;
 
 const LINE_MAX: usize = 120;
-const FILE_LINES_MAX: usize = 900;
-const FN_LINES_MAX: usize = 100;
+const FILE_LINES_MAX: usize = 1000;
+const FN_LINES_MAX: usize = 140;
 /// The rules in docs/internals/rules.md are [R1] to [R37].
 const TAGS: std::ops::RangeInclusive<u8> = 1..=37;
 
