@@ -8,6 +8,7 @@
 //! ```text
 //! request/, reply, refusal  what crosses the socket
 //! client, admin             sends a request and waits for the reply; the questions that many commands share
+//! retry                     repeats a request while its refusal is temporary
 //! remote                    reaches a node from another machine
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
@@ -73,6 +74,7 @@ pub mod remote;
 pub mod render;
 mod reply;
 pub mod request;
+pub mod retry;
 pub mod schedules;
 pub mod security;
 pub mod services;

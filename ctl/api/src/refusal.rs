@@ -58,6 +58,22 @@ impl RefusalKind {
 }
 
 impl Refusal {
+    /// True if the same request may succeed later, without an operator's help.
+    pub fn is_temporary(&self) -> bool {
+        use RefusalKind as K;
+        match self.kind {
+            K::NotInSync | K::NoQuorum | K::Unreachable | K::Uncertain | K::Overtaken => true,
+            K::NotFound
+            | K::Exists
+            | K::Invalid
+            | K::InUse
+            | K::Unsupported
+            | K::Denied
+            | K::NoRoom
+            | K::Failed => false,
+        }
+    }
+
     /// A refusal of the kind [`RefusalKind::Failed`], with the text of `error`.
     pub fn failed(error: impl std::fmt::Display) -> Self {
         error.to_string().into()

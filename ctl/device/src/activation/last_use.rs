@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
 use anyhow::{Result, bail};
-use blkrepl_api::{Admin, VolumeView};
+use blkrepl_api::{Admin, VolumeView, retry};
 use blkrepl_storage::durable;
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, Slot, look, node_dir, retry_until, served};
+use super::{Disk, Slot, look, node_dir, served};
 
 /// A later release reads this, so fields are only added.
 #[derive(Serialize, Deserialize)]
@@ -94,7 +94,7 @@ pub(super) fn excuse_grant(admin: &Admin, node_dir: &Path, before: &VolumeView) 
 /// # Errors
 /// A disk may have changed since the memory was `saved`.
 pub fn check(admin: &Admin, disks: &[Disk], saved: SystemTime, deadline: Instant) -> Result<()> {
-    let dir = retry_until(deadline, || node_dir(admin))?;
+    let dir = retry::until(deadline, || node_dir(admin))?;
     for name in writable(disks) {
         let volume = served(admin, name, deadline)?.1;
         let why = match (LastUse::read(&dir, name), &volume.tenure) {

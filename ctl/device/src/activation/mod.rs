@@ -8,12 +8,11 @@ mod slot;
 mod watch;
 
 use std::path::PathBuf;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
-use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView};
+use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView, retry};
 use blkrepl_cluster::Via;
 use blkrepl_cluster::security::Access;
 use blkrepl_host::activated::{Marks, exports};
@@ -48,22 +47,6 @@ pub type Disk = (String, bool);
 
 fn in_use(text: String) -> Refusal {
     RefusalKind::InUse.with(text)
-}
-
-/// Repeats `attempt` while its error may pass, until the `deadline`.
-fn retry_until<T>(deadline: Instant, mut attempt: impl FnMut() -> Result<T, Refusal>) -> Result<T, Refusal> {
-    use RefusalKind::{NoQuorum, NotInSync, Overtaken, Uncertain, Unreachable};
-    let begun = Instant::now();
-    loop {
-        match attempt() {
-            Err(Refusal { kind: NoQuorum | NotInSync | Overtaken | Uncertain | Unreachable, .. })
-                if Instant::now() < deadline =>
-            {
-                sleep((begun.elapsed() / 10).clamp(RETRY_INTERVAL, RETRY_INTERVAL * 10));
-            }
-            result => return result,
-        }
-    }
 }
 
 /// This machine's name, and the volume of an export, as a quorum has it now.
@@ -191,7 +174,7 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         if !is_snapshot && !is_open {
             let dir = config::load(&record.config)?.dir;
             let _a_full_disk_stops_no_guest = Marks::of(&dir).set(export, &volume.id);
-            retry_until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
+            retry::until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
             if purpose.domain.is_some() && purpose.incoming.is_none() {
                 let _no_memory_is_resumed_then = last_use::excuse_grant(admin, &dir, &volume);
             }
@@ -199,7 +182,7 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
         slot.start(&record)?;
         let deadline = purpose.deadline.max(Instant::now() + MAP_TIMEOUT);
-        Ok(retry_until(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
+        Ok(retry::until(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
     })();
     if result.is_err() && is_new {
         let _stays_idle = undo(admin, &slot, &volume, purpose);
@@ -216,7 +199,7 @@ pub fn served(admin: &Admin, export: &str, deadline: Instant) -> Result<(String,
     let stall_timeout = deadline.saturating_duration_since(Instant::now());
     let mut copied = None;
     loop {
-        let (me, volume) = retry_until(Instant::now() + stall_timeout, || {
+        let (me, volume) = retry::until(Instant::now() + stall_timeout, || {
             let (me, volume) = look(admin, export)?;
             let job =
                 volume.fill.as_ref().and_then(|fill| fill.job.as_ref()).filter(|job| job.failure.is_none());
@@ -297,7 +280,7 @@ fn release(admin: &Admin, export: &str) -> Result<()> {
     if export.contains('@') {
         return Ok(());
     }
-    let released = retry_until(Instant::now() + BUSY_TIMEOUT * 3, || match look(admin, export) {
+    let released = retry::until(Instant::now() + BUSY_TIMEOUT * 3, || match look(admin, export) {
         Ok((me, volume)) if access(&volume, &me).is_some() => {
             admin.ask(&VolumeGrant { release: Some(me), ..grant(&volume) }).map(drop)
         }
@@ -392,7 +375,7 @@ pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Re
     for export in exports().filter(|export| split_export(export).0 == name) {
         vacate_here_by(admin, &export, deadline).with_context(|| format!("cannot deactivate {export}"))?;
     }
-    Ok(retry_until(deadline, || {
+    Ok(retry::until(deadline, || {
         look(admin, name)?.1.grants.unwrap_or_default().hosts().try_for_each(|host| vacate(admin, name, host))
     })?)
 }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use blkrepl_api::{Refusal, RefusalKind, VolumeView};
+use blkrepl_api::{Refusal, RefusalKind, VolumeView, retry};
 use blkrepl_host::activated::{RUN_DIR, exports};
 use blkrepl_host::users::{self, Tree};
 use blkrepl_host::{child, mounts, node_dir, tool};
@@ -16,7 +16,7 @@ use blkrepl_storage::durable;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use, retry_until};
+use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use};
 use crate::device;
 use crate::record::{self, KeeperRecord};
 
@@ -75,7 +75,7 @@ pub fn is_hidden(device: &str) -> bool {
 }
 
 fn wait_for_lock(file: &File, deadline: Instant, who: &str) -> Result<(), Refusal> {
-    retry_until(deadline, || {
+    retry::until(deadline, || {
         file.try_lock().map_err(|_| RefusalKind::Overtaken.with(format!("{who} still works on it")))
     })
 }
@@ -193,7 +193,7 @@ impl Slot {
     /// Removes an idle device. A starting domain counts as a user, unless it is `domain`.
     pub(super) fn remove(&self, domain: Option<&str>) -> Result<()> {
         let Some(record) = self.record() else { return Ok(()) };
-        let idle = retry_until(Instant::now() + BUSY_TIMEOUT, || {
+        let idle = retry::until(Instant::now() + BUSY_TIMEOUT, || {
             self.user().map_or(Ok(()), |it| Err(RefusalKind::Overtaken.with(it)))
         });
         idle.map_err(|why| in_use(why.text))?;

@@ -9,9 +9,9 @@ use crate::cluster::Cluster;
 /// Pause between two tries.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// True if another try may succeed without an operator's help.
+/// True if a failover may end the refusal. Without a quorum there is none, and the caller hears of that at once.
 pub(super) fn may_pass(refusal: &Refusal) -> bool {
-    matches!(refusal.kind, RefusalKind::Unreachable | RefusalKind::Uncertain | RefusalKind::NotInSync)
+    refusal.is_temporary() && refusal.kind != RefusalKind::NoQuorum
 }
 
 /// Repeats `step` until the `deadline`, while its failure [may pass](may_pass) and there is a quorum.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
 use blkrepl_api::when;
-use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_api::{Refusal, RefusalKind, request, retry};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::progress::ProgressLine;
@@ -19,31 +19,28 @@ use blkrepl_backup::Directory;
 
 /// How long a request is repeated while the cluster has a failover, or the asked node restarts.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause between two steps of a snapshot.
+const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// The most points of other directories that a volume keeps. A directory that is given up leaves its bookmark behind.
 const OTHERS_MAX: usize = 31;
 /// A snapshot of another directory that is older than this, in seconds, was left by a backup that was killed.
 const ABANDONED_AGE_MIN: u64 = 7 * 86_400;
 
-/// Repeats a request that may be repeated, as long as its failure may pass by itself.
+/// Repeats a request that may be repeated, as long as its refusal is temporary.
 pub(super) fn patiently<T>(
     interrupt: &Interrupt,
     ask: impl Fn() -> Result<T, Refusal>,
 ) -> Result<T, Refusal> {
-    use RefusalKind::{NoQuorum, NotInSync, Uncertain, Unreachable};
     let give_up = Instant::now() + FAILOVER_TIMEOUT;
     let mut progress = ProgressLine::default();
-    loop {
-        match ask() {
-            Err(Refusal { kind: NoQuorum | NotInSync | Uncertain | Unreachable, text })
-                if Instant::now() < give_up && !interrupt.is_set() =>
-            {
-                progress.tell(&format!("waiting: {text}"));
-            }
-            answer => return answer,
+    let goes_on = |refusal: &Refusal| {
+        let waits = Instant::now() < give_up && !interrupt.is_set();
+        if waits {
+            progress.tell(&format!("waiting: {refusal}"));
         }
-        std::thread::sleep(RETRY_INTERVAL);
-    }
+        waits
+    };
+    retry::as_long_as(goes_on, ask)
 }
 
 /// The points of one directory in some volumes.
@@ -88,20 +85,18 @@ impl<'a> Points<'a> {
                 return Ok(request.name);
             }
             progress.tell(&done.text);
-            std::thread::sleep(RETRY_INTERVAL);
+            std::thread::sleep(STEP_INTERVAL);
         }
     }
 
     /// Leaves each volume the bookmark of the newest backup which it has, and those that a frequent schedule needs.
     /// All other points of this directory go, also what earlier runs have left.
     pub(super) fn tidy(&self, directory: &Directory) -> Result<(), Refusal> {
-        self.volumes
-            .iter()
-            .try_for_each(|volume| patiently(self.interrupt, || self.tidy_volume(directory, volume)))
+        self.volumes.iter().try_for_each(|volume| self.tidy_volume(directory, volume))
     }
 
     fn tidy_volume(&self, directory: &Directory, volume: &str) -> Result<(), Refusal> {
-        let points = points_of(self.invocation, volume)?.points;
+        let points = patiently(self.interrupt, || points_of(self.invocation, volume))?.points;
         // After a lost lock, the points of the next backup would look like remains. Later ones are not in this list.
         directory.check_current().map_err(|error| RefusalKind::Overtaken.with(with_next_step(&error)))?;
         let newest_first = points.iter().rev().filter(|point| point.origin == Origin::Backup);
@@ -128,7 +123,8 @@ impl<'a> Points<'a> {
     fn delete(&self, volume: &str, point: &PointView, keep_bookmark: bool) -> Result<(), Refusal> {
         let volumes = vec![volume.to_owned()];
         let name = point.name.clone();
-        match self.invocation.ask(&request::SnapshotDelete { volumes, name, keep_bookmark, dry_run: false }) {
+        let request = request::SnapshotDelete { volumes, name, keep_bookmark, dry_run: false };
+        match patiently(self.interrupt, || self.invocation.ask(&request)) {
             Err(refusal) if refusal.kind != RefusalKind::NotFound => Err(refusal),
             _ => Ok(()),
         }
