@@ -108,7 +108,7 @@ impl Command {
             Self::Restore(command) => command.run(invocation),
             Self::Mirror(command) => command.run(invocation),
             Self::Role(command) => command.run(invocation),
-            Self::Map(command) => command.run(),
+            Self::Map(command) => command.run(invocation),
             Self::Unmap(command) => command.run(invocation),
             Self::Mapped(command) => command.run(invocation),
             Self::Node(command) => command.run(invocation),

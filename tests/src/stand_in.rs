@@ -37,6 +37,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn refuse(mut stream: &TcpStream, kind: &str, text: &str) -> std::io::Result<()> {
+    writeln!(stream, "{}", json!({"error": {"kind": kind, "text": text}}))
+}
+
 /// The devices of one machine. Dropping this, or the command `off`, is the machine's end: it tells no primary.
 pub struct Devices(Arc<Machine>);
 
@@ -75,7 +79,9 @@ impl Devices {
         spawn(move || {
             for stream in listener.incoming().flatten() {
                 let machine = Arc::clone(&served);
-                spawn(move || machine.serve(&stream).or_else(|why| writeln!(&stream, "error: {why:#}")));
+                spawn(move || {
+                    machine.serve(&stream).or_else(|why| refuse(&stream, "failed", &format!("{why:#}")))
+                });
             }
         });
         Ok(Self(machine))
@@ -113,14 +119,14 @@ impl Machine {
         if *verb == "map" {
             let (volume, device) = old.map_or_else(|| self.map(name, options), Ok)?;
             *lock(&volume.nodes) = self.nodes(name, options)?;
-            writeln!(stream, "volume {name} is mapped as {device}")?;
+            writeln!(stream, "{}", json!({"volume": name, "device": device}))?;
             while volume.lives() {
                 sleep(Duration::from_millis(200));
             }
             return Ok(());
         }
-        let (volume, device) = old.with_context(|| format!("{name} is not mapped on this machine"))?;
-        if options != ["--force"] {
+        let Some((volume, device)) = old else { return Ok(refuse(stream, "not_found", "it has no device")?) };
+        if !options.contains(&"--force") {
             File::options().read(true).custom_flags(libc::O_EXCL).open(&device).context("it is in use")?;
         }
         volume.has_ended.store(true, SeqCst);
@@ -128,7 +134,7 @@ impl Machine {
         lock(&self.devices).remove(*name);
         fs::remove_file(volume.record())?;
         run_ok("losetup", &["--detach", &device], COMMAND_LIMIT)?;
-        Ok(writeln!(stream, "volume {name} is no longer mapped")?)
+        Ok(writeln!(stream, "{}", json!({"volume": name, "device": device}))?)
     }
 
     /// The real keeper also learns of further nodes by itself.

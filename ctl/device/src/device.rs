@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
+use blkrepl_api::RefusalKind;
 use blkrepl_cluster::Via;
 use blkrepl_host::config::check_name;
 use blkrepl_host::users::{self, Tree};
@@ -231,7 +232,7 @@ pub(crate) fn find(which: &str) -> Result<Mapped> {
     let known: Vec<&str> = all.iter().map(|m| m.identity.volume.as_str()).collect();
     let known =
         if known.is_empty() { "nothing is".to_owned() } else { format!("mapped: {}", known.join(", ")) };
-    bail!("{which} is not mapped on this machine; {known}")
+    Err(RefusalKind::NotFound.with(format!("{which} is not mapped on this machine; {known}")).into())
 }
 
 #[cfg(test)]

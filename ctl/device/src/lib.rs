@@ -4,7 +4,7 @@
 //! map, unmap, mapped   the three commands; args has their flags
 //! activation/          a grant and a device together, for the disk of a guest
 //! keeper               keeps a device connected to the primary of its volume
-//! child                runs a keeper from another program
+//! child                runs `map` and `unmap` from another program; older reads what earlier releases print
 //! locator              finds that primary, starting from the address of any node
 //! access               decides whether a connection has TLS, and with which certificate
 //! stall                tells a slow device from one whose connection is stuck
@@ -37,6 +37,7 @@ pub mod locator;
 mod map;
 mod mapped;
 mod nbd;
+mod older;
 pub mod record;
 pub mod shutdown;
 mod stall;
@@ -48,7 +49,7 @@ mod unmap;
 
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
 pub use linux::wait_for_udev;
-pub use map::map;
+pub use map::{Announcement, map};
 pub use mapped::{MappedView, mapped, table, volume_of};
 pub use nbd::kernel::check_kernel;
 pub use nbd::kernel_tls;

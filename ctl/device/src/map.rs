@@ -1,18 +1,20 @@
 //! `blkrepl map`: makes a device for a volume, or takes over an existing one, and runs its keeper.
 
-use std::path::Path;
+use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use blkrepl_cluster::{NodeKind, Via};
 use blkrepl_host::config::{self, CONFIG_DEFAULT, NodeConfig};
 use blkrepl_host::log::Throttle;
+use blkrepl_host::memory;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
-use blkrepl_host::{console, memory};
 use blkrepl_nbd::proto::{NBD_FLAG_READ_ONLY, NBD_FLAG_SEND_FLUSH, NBD_FLAG_SEND_FUA};
 use blkrepl_nbd::{NbdError, OptionErrorKind, ServerAddress};
 use blkrepl_reactor::ublk::Control;
+use serde::Serialize;
 
 use crate::access::{NbdAccess, Wishes};
 use crate::activation::{LINK_DIR, last_use};
@@ -33,11 +35,31 @@ const BLOCK_SIZE: u32 = 4096;
 /// Pause between two searches for the primary before there is a device.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maps a volume, and keeps the device connected to the primary until a signal arrives or the device is unmapped.
+/// What `map` prints as soon as the volume has its device.
+#[derive(Debug, Serialize)]
+pub struct Announcement {
+    volume: String,
+    device: PathBuf,
+}
+
+impl Announcement {
+    pub(crate) fn of(volume: &str, device: PathBuf) -> Self {
+        Self { volume: volume.into(), device }
+    }
+}
+
+impl fmt::Display for Announcement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "volume {} is mapped as {}", self.volume, self.device.display())
+    }
+}
+
+/// Maps a volume, calls `announce`, and keeps the device connected to the primary until a signal arrives or the device
+/// is unmapped.
 ///
 /// # Errors
 /// The volume cannot be mapped, or the device can no longer be watched.
-pub fn map(args: &MapArgs) -> Result<()> {
+pub fn map(args: &MapArgs, announce: impl Fn(&Announcement)) -> Result<()> {
     device::check_export(&args.volume)?;
     let node = node_config(args)?;
     let (seeds, access) = cluster(args, node.as_ref())?;
@@ -64,6 +86,7 @@ pub fn map(args: &MapArgs) -> Result<()> {
         // The unit allows io_uring for the sake of ublk.
         let _has_no_seccomp = blkrepl_host::kernel::deny_io_uring();
     }
+    let announce = |id: DeviceId| announce(&Announcement::of(&args.volume, id.node()));
     let mut front;
     let keeper = match old {
         Some(mapped) => {
@@ -73,7 +96,9 @@ pub fn map(args: &MapArgs) -> Result<()> {
             }
             keeps_options(args, recorder.last())?;
             let locator = Locator::new(&args.volume, mapped.identity.session, seeds).with(access);
+            let id = mapped.id;
             front = driver.take_over(args, mapped)?;
+            announce(id);
             Keeper::of_old(&mut *front, locator, &mut recorder)
         }
         None if args.only_existing => return Ok(()),
@@ -87,7 +112,9 @@ pub fn map(args: &MapArgs) -> Result<()> {
             {
                 last_use::forget_unless_activated(&node.dir, &args.volume);
             }
-            front = driver.create(args, parameters(args, session, &found)?, &found)?;
+            let id;
+            (id, front) = driver.create(args, parameters(args, session, &found)?, &found)?;
+            announce(id);
             Keeper::of_new(&mut *front, locator, &mut recorder, found)
         }
     };
@@ -187,14 +214,16 @@ impl Driver {
         args: &MapArgs,
         parameters: DeviceParameters,
         found: &PrimaryConnection,
-    ) -> Result<Box<dyn FrontEnd>> {
+    ) -> Result<(DeviceId, Box<dyn FrontEnd>)> {
         let index = args.device.map(|id| id.index);
         stray::set_aside(&Path::new(LINK_DIR).join(&args.volume))?;
         match self {
             Self::Nbd(mut kernel) => {
                 let index = kernel.connect(index, &parameters, &found.connection)?;
-                announce(&args.volume, DeviceId::nbd(index));
-                Ok(Box::new(KernelDevice { kernel, index, identity: parameters.identity }))
+                Ok((
+                    DeviceId::nbd(index),
+                    Box::new(KernelDevice { kernel, index, identity: parameters.identity }),
+                ))
             }
             Self::Ublk(control) => {
                 let mut device = UblkDevice::create(*control, index, &parameters, args.only_relay)?;
@@ -202,8 +231,7 @@ impl Driver {
                 if device.replace(None, &found.connection).is_ok() {
                     wait_for_udev();
                 }
-                announce(&args.volume, device.id);
-                Ok(Box::new(device))
+                Ok((device.id, Box::new(device)))
             }
         }
     }
@@ -224,13 +252,8 @@ impl Driver {
                 Box::new(UblkDevice::take_over(*control, id.index, identity, args.only_relay)?)
             }
         };
-        announce(&args.volume, id);
         Ok(front)
     }
-}
-
-fn announce(volume: &str, id: DeviceId) {
-    console::out(format_args!("{}/dev/{id}", crate::child::announcement(volume)));
 }
 
 fn config_file(args: &MapArgs) -> &Path {

@@ -5,6 +5,7 @@ use blkrepl_host::log;
 use clap::Args;
 
 use crate::help::examples;
+use crate::run::Invocation;
 
 /// Map a volume or a snapshot as a block device of this machine.
 ///
@@ -32,8 +33,11 @@ pub(crate) struct MapCommand {
 }
 
 impl MapCommand {
-    pub(crate) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         log::set_up("info");
-        blkrepl_device::map(&self.args)
+        blkrepl_device::map(&self.args, |mapped| {
+            // The device needs its keeper, also if the reader of the output has exited.
+            let _unread = invocation.print(mapped, || mapped.to_string());
+        })
     }
 }

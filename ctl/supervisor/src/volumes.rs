@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_cluster::service::{ServiceSpec, VolumeUse};
+use blkrepl_device::child;
 use blkrepl_device::device::{self, Mapped};
 use blkrepl_device::record::{self, RUN_DIR};
 use blkrepl_device::shutdown::{Machine, ThisMachine};
@@ -22,9 +23,6 @@ use crate::job::{Job, KEEPERS, Program, Timeout, ask};
 use crate::paths::{DEVICE_DIR, device_link};
 use crate::relay::{self, Relay};
 
-/// Runs a keeper (a `blkrepl map` process), and restarts the keeper if a signal has killed it. The device keeps working
-/// meanwhile.
-const KEEP: &str = r#""$@"; while [ $? -gt 128 ]; do sleep 0.2; "$@"; done; exit 1"#;
 /// Runs `fsck`. Exit codes below 4 mean that the file system is clean or has been repaired.
 const FSCK: &str =
     r#"fsck -T -a "$0" && exit; code=$?; [ $code -lt 4 ] || exit $code; echo "fsck ended with $code""#;
@@ -140,9 +138,11 @@ impl VolumeAccess {
     fn map(&mut self, job: &Job, timeout: Timeout, volume: &str, flags: &[&str]) -> Result<Mapped> {
         let program = job.site.program.to_string_lossy();
         let config = job.site.config.to_string_lossy();
-        let words = ["sh", "-c", KEEP, "sh", &program, "map", volume, "--config", &config];
-        let via = if job.spec().via.is_nbd() { &[][..] } else { &["--via=ublk"] };
-        self.keepers.push(job.spawn(KEEPERS, &[&words, flags, via].concat())?);
+        let mut options = [&["--config", &*config], flags].concat();
+        if !job.spec().via.is_nbd() {
+            options.push("--via=ublk");
+        }
+        self.keepers.push(job.spawn(KEEPERS, &child::lasting_keeper(&program, volume, &options))?);
         let is_ready = |mapped: &Mapped| mapped.size > 0 && mapped.node().exists();
         let mapped =
             job.wait(timeout, || self.are_kept().and_then(|()| Ok(find(volume)?.filter(is_ready))))?;

@@ -4,16 +4,17 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blkrepl_device::child::{self, Said};
+use blkrepl_api::Refusal;
+use blkrepl_device::child::{self, KeeperChild, Said};
 use blkrepl_device::record::{self, KeeperRecord};
+use blkrepl_host::child::NO_TIMEOUT;
+use blkrepl_host::tool;
 use blkrepl_storage::durable;
 use serde::{Deserialize, Serialize};
 
-use super::file_system::run;
 use crate::fault::{Code, Fault, Result};
 use crate::storage::wish::Usage;
 use crate::threads::{lock, within};
@@ -42,7 +43,7 @@ pub(super) struct Mapping {
 
 pub(super) struct Device {
     mapping: Mutex<Mapping>,
-    keeper: Mutex<Option<Child>>,
+    keeper: Mutex<Option<KeeperChild>>,
     /// The last line of the keeper's log.
     said: Mutex<String>,
 }
@@ -100,17 +101,19 @@ impl Device {
         if mapping.has_ended || mapping.path.is_some() && mapping.connection().is_none() {
             return self.note(|it| it.has_ended = true).map(|()| false);
         }
-        let (process, output) = child::start("blkrepl", &mapping.name, &mapping.options)?;
+        let (process, output) = KeeperChild::start(tool::tied("blkrepl"), &mapping.name, &mapping.options)?;
         *keeper = Some(process);
         drop(keeper);
         let mut noted = Ok(true);
         for said in output {
+            said.log(&mapping.name);
             match said {
                 Said::Device(path) => noted = self.note(|it| it.path = Some(path)).map(|()| true),
-                Said::Other(line) => *lock(&self.said) = line,
+                Said::Log(text) | Said::Failure(Refusal { text, .. }) => *lock(&self.said) = text,
             }
         }
-        stop(&mut lock(&self.keeper)).and(noted)
+        *lock(&self.keeper) = None;
+        noted
     }
 
     /// Restarts the keeper if it lacks one of these options. Its first nodes may all have been replaced.
@@ -121,7 +124,9 @@ impl Device {
         if new.is_empty() || old.has_ended {
             return Ok(());
         }
-        self.note(|it| it.options.extend(new)).and_then(|()| stop(&mut keeper))
+        self.note(|it| it.options.extend(new))?;
+        *keeper = None;
+        Ok(())
     }
 
     /// Waits until the device exists.
@@ -138,16 +143,10 @@ impl Device {
             return Ok(());
         }
         if mapping.path.is_none() {
-            stop(&mut keeper)?;
+            *keeper = None;
         }
-        match run("blkrepl", |it| it.args(["unmap", &mapping.name]).args(force.then_some("--force"))) {
-            Err(why) if !why.1.contains("is not mapped") => Err(why),
-            // The keeper ends by itself, after it has passed on the kernel's goodbye to the primary.
-            _ => Ok(self.note(|it| it.has_ended = true)?),
-        }
+        child::unmap(tool::tied("blkrepl"), &mapping.name, force, NO_TIMEOUT)?;
+        // The keeper ends by itself, after it has passed on the kernel's goodbye to the primary.
+        Ok(self.note(|it| it.has_ended = true)?)
     }
-}
-
-fn stop(keeper: &mut Option<Child>) -> io::Result<()> {
-    keeper.take().map_or(Ok(()), |mut child| child.kill().and_then(|()| child.wait()).map(drop))
 }

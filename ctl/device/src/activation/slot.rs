@@ -17,8 +17,9 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use};
-use crate::device;
+use crate::child::Said;
 use crate::record::{self, KeeperRecord};
+use crate::{device, older};
 
 /// Has a link to each device.
 pub const LINK_DIR: &str = "/dev/blkrepl";
@@ -26,7 +27,7 @@ pub const LINK_DIR: &str = "/dev/blkrepl";
 const RECORD: &str = "record.json";
 const DEVICE: &str = "device";
 pub(super) const WATCHER: &str = "watcher";
-pub(super) const SAID: &str = "said";
+const SAID: &str = "said";
 /// For so long after its activation, a domain counts as a user before it has opened the device.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -175,19 +176,32 @@ impl Slot {
     pub(super) fn check_device(&self, bytes: u64) -> Result<(), Refusal> {
         let sectors =
             self.sysfs().and_then(|at| fs::read_to_string(at.join("size")).ok()?.trim().parse::<u64>().ok());
-        let said = fs::read_to_string(self.dir.join(SAID)).unwrap_or_default();
-        let error = if sectors.is_none() { said.strip_prefix("blkrepl: ") } else { None };
-        match error {
-            _ if sectors >= Some(bytes.div_ceil(512)) => Ok(()),
-            Some(why) => Err(format!("cannot map {}: {why}", self.export).into()),
-            None if self.connection().is_some_and(|it| it.outgrown) => {
-                Err(format!("{}: {}", self.export, record::CANNOT_GROW).into())
-            }
-            None => {
-                Err(RefusalKind::Unreachable
-                    .with(format!("the device of {} is not ready. {said}", self.export)))
-            }
+        if sectors >= Some(bytes.div_ceil(512)) {
+            return Ok(());
         }
+        let export = &self.export;
+        let last_words = match self.said() {
+            Said::Failure(why) if sectors.is_none() => {
+                return Err(Refusal::failed(format!("cannot map {export}: {why}")));
+            }
+            Said::Failure(Refusal { text, .. }) | Said::Log(text) => text,
+            Said::Device(_) => String::new(),
+        };
+        if self.connection().is_some_and(|it| it.outgrown) {
+            return Err(Refusal::failed(format!("{export}: {}", record::CANNOT_GROW)));
+        }
+        Err(RefusalKind::Unreachable.with(format!("the device of {export} is not ready. {last_words}")))
+    }
+
+    /// Keeps what the keeper has last said.
+    pub(super) fn note(&self, said: &Said) -> std::io::Result<()> {
+        fs::write(self.dir.join(SAID), serde_json::to_vec(said)?)
+    }
+
+    fn said(&self) -> Said {
+        let noted = fs::read_to_string(self.dir.join(SAID)).unwrap_or_default();
+        serde_json::from_str(&noted)
+            .unwrap_or_else(|_| older::failure(&noted).map_or(Said::Log(noted), Said::Failure))
     }
 
     /// Removes an idle device. A starting domain counts as a user, unless it is `domain`.
@@ -203,7 +217,7 @@ impl Slot {
             .iter()
             .find(|(it, since)| Some(it.as_str()) != domain && age(**since) < START_TIMEOUT);
         starting.map_or(Ok(()), |(name, _)| Err(in_use(format!("domain {name} is starting"))))?;
-        self.end(&[])
+        self.end(false)
     }
 
     /// Ends a stale device, and kills the guest that writes to it: that guest may run elsewhere by now.
@@ -216,7 +230,7 @@ impl Slot {
                 let _may_have_ended = node_dir::signal(pid, Signal::KILL);
             }
         }
-        self.end(&["--force"])
+        self.end(true)
     }
 
     /// Held while the device is being removed. The keeper ends then, and a new one would map the volume again.
@@ -224,17 +238,14 @@ impl Slot {
         private(&self.dir.join("ending")).and_then(|file| file.lock().map(|()| file))
     }
 
-    fn end(&self, flags: &[&str]) -> Result<()> {
-        let unmap = |flags: &[&str]| match run(&tool::own_name(), &[&["unmap", &self.export], flags].concat())
-        {
-            Err(why) if !why.to_string().contains("is not mapped") => Err(why),
-            _ => Ok(()),
-        };
+    fn end(&self, force: bool) -> Result<()> {
+        let unmap =
+            |force| crate::child::unmap(tool::apart(&tool::own_name()), &self.export, force, MAP_TIMEOUT);
         let was_mapped = self.device().is_some();
         let watcher = private(&self.dir.join(WATCHER))?;
         let ending = self.hold()?;
         if was_mapped {
-            unmap(flags)?;
+            unmap(force)?;
         }
         // Without its file, the watcher kills the keeper and lets go of the lock. The length tells this from a loss.
         watcher.set_len(1)?;
@@ -242,7 +253,7 @@ impl Slot {
         drop(ending);
         wait_for_lock(&watcher, Instant::now() + MAP_TIMEOUT, "its watcher")?;
         if !was_mapped {
-            unmap(&["--force"])?;
+            unmap(true)?;
         }
         let _udev_was_first = fs::remove_file(link(&self.export));
         Ok(fs::remove_dir_all(&self.dir)?)

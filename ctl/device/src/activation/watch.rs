@@ -12,9 +12,9 @@ use anyhow::{Context, Result};
 use blkrepl_api::{Admin, RefusalKind};
 use blkrepl_host::tool;
 
-use super::slot::{Record, SAID, Slot, WATCHER, private, run};
+use super::slot::{Record, Slot, WATCHER, private, run};
 use super::{BUSY_TIMEOUT, RETRY_INTERVAL, deactivate, identity, look};
-use crate::child::{self, Said};
+use crate::child::{KeeperChild, Said};
 use crate::shutdown;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,26 +102,29 @@ fn run_keeper(kept: &mut Kept) -> io::Result<()> {
         vec!["--block-size=512".to_owned(), "--config".into(), record.config.display().to_string()];
     options.extend((record.only_reads && !slot.export.contains('@')).then(|| "--read-only".into()));
     options.extend((!record.via.is_nbd()).then(|| format!("--via={}", record.via)));
-    let (mut keeper, output) = child::start(&tool::own_name(), &slot.export, &options)?;
+    let (mut keeper, output) = KeeperChild::start(tool::tied(tool::own_name()), &slot.export, &options)?;
     scope(|scope| {
         scope.spawn(|| {
             for said in output {
-                let noted = match said {
+                said.log(&slot.export);
+                let noted = match &said {
                     Said::Device(device) => slot.set_device(&device.to_string_lossy()),
-                    Said::Other(line) => fs::write(slot.dir.join(SAID), line),
+                    Said::Log(_) | Said::Failure(_) => slot.note(&said),
                 };
                 noted.unwrap_or_else(|why| tracing::warn!("cannot write to {}: {why}", slot.dir.display()));
             }
         });
         let mut looked = Instant::now();
-        while kept.is_wanted() && keeper.try_wait()?.is_none() {
+        while kept.is_wanted() && !keeper.has_ended()? {
             if kept.device.is_none() || looked.elapsed() >= WATCH_INTERVAL {
                 let _is_tried_again = kept.restore();
                 looked = Instant::now();
             }
             sleep(RETRY_INTERVAL * 2);
         }
-        keeper.kill().and_then(|()| keeper.wait()).map(drop)
+        // That ends the other thread.
+        drop(keeper);
+        Ok(())
     })
 }
 

@@ -3,16 +3,15 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use blkrepl_api::RefusalKind;
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_device::child::{KeeperChild, Said};
 use blkrepl_device::device::{self, Mapped};
 use blkrepl_host::child;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
-
 use blkrepl_host::tool;
 
 /// How long the volume may be without a primary: before it is mapped, and later until its requests fail.
@@ -58,15 +57,6 @@ fn patiently<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// A `blkrepl map` process, which is killed when this value is dropped.
-struct Keeper(Child);
-
-impl Drop for Keeper {
-    fn drop(&mut self) {
-        let _has_ended = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 /// A mapped volume that nothing else uses. Dropping it unmaps the volume.
 ///
 /// If this process is killed, the keeper ends with it. The device then stays, and the next run takes it over.
@@ -75,7 +65,7 @@ pub(super) struct Device {
     mapped: Option<Mapped>,
     node: PathBuf,
     size: u64,
-    _keeper: Keeper,
+    _keeper: KeeperChild,
 }
 
 impl Device {
@@ -85,31 +75,27 @@ impl Device {
             patiently(|| blkrepl_device::claim(&left)).context("it is mapped on this machine, and in use")?;
         }
         let mut command = tool::tied(std::env::current_exe()?);
-        command.args(["map", volume, "--give-up-after", &PRIMARY_TIMEOUT.as_secs().to_string()]);
-        command.arg("--config").arg(config).env("BLKREPL_LOG", "warn").env_remove("NOTIFY_SOCKET");
-        let output = tool::capture(&mut command)?;
-        let mut keeper = Keeper(command.spawn().context("cannot run setpriv")?);
-        let begun = Instant::now();
+        command.env("BLKREPL_LOG", "warn").env_remove("NOTIFY_SOCKET");
+        let options = [
+            format!("--give-up-after={}", PRIMARY_TIMEOUT.as_secs()),
+            format!("--config={}", config.display()),
+        ];
+        let (keeper, said) = KeeperChild::start(command, volume, &options).context("cannot run setpriv")?;
+        let deadline = Instant::now() + PRIMARY_TIMEOUT;
+        let mut last_words = String::new();
+        // Wait for this keeper's own word: a device that has another keeper is not ours.
         loop {
-            let has_ended = keeper.0.try_wait()?.is_some();
-            let printed = tool::printed(&output)?;
-            if has_ended || begun.elapsed() > PRIMARY_TIMEOUT {
-                bail!("it cannot be mapped: {}", tool::excerpt(printed.lines().last().unwrap_or_default()));
+            match said.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(Said::Device(_)) => break,
+                Ok(Said::Log(text) | Said::Failure(Refusal { text, .. })) => last_words = text,
+                Err(_) => bail!("it cannot be mapped: {last_words}"),
             }
-            // Wait for this keeper's own word: a device that has another keeper is not ours.
-            let is_announced =
-                printed.lines().any(|line| line.starts_with(&format!("volume {volume} is mapped")));
-            if let Some(mapped) = find(volume)?.filter(|it| is_announced && it.size > 0 && it.node().exists())
-            {
-                return Ok(Self {
-                    node: mapped.node(),
-                    size: mapped.size,
-                    mapped: Some(mapped),
-                    _keeper: keeper,
-                });
-            }
-            std::thread::sleep(POLL_INTERVAL);
         }
+        let mapped = patiently(|| {
+            let ready = find(volume)?.filter(|it| it.size > 0 && it.node().exists());
+            ready.context("it cannot be mapped: its device does not appear")
+        })?;
+        Ok(Self { node: mapped.node(), size: mapped.size, mapped: Some(mapped), _keeper: keeper })
     }
 
     pub(super) fn node(&self) -> &Path {
