@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use blkrepl_api::{Done, TypedRequest};
+use blkrepl_cluster::older;
 use clap::Args;
 
 use super::invocation::Invocation;
@@ -30,8 +31,7 @@ impl ConfirmArgs {
             match invocation.ask(&request(true)) {
                 Ok(Done { size: None, .. }) => {}
                 Ok(Done { text, .. }) => prompt(&text)?,
-                // The node still runs an earlier release, which knows no dry run.
-                Err(refusal) if refusal.text.contains("`dry_run`") => prompt("this deletes data")?,
+                Err(refusal) if older::knows_no_dry_run(&refusal.text) => prompt("this deletes data")?,
                 Err(refusal) => return Err(refusal.into()),
             }
         }

@@ -1,5 +1,5 @@
 //! Reads the sentences of older releases, which send and store no value for a reason. Their words never change again.
-//! No other code searches a message of our own.
+//! No other code searches a message of our own, except the `older` of `blkrepl-device`.
 
 use crate::refused::Refused;
 use crate::state::services::record::Author;
@@ -21,6 +21,12 @@ pub fn author(reason: &str) -> Author {
     let own =
         ["moved to ", "migrated live", "its node was ", "stopped by an operator", "mirror ", "this site is "];
     if own.iter().any(|words| reason.starts_with(words)) { Author::Cluster } else { Author::Supervisor }
+}
+
+/// True if a node has refused a request with this text, because its release knows no dry run of that request.
+#[must_use]
+pub fn knows_no_dry_run(refusal: &str) -> bool {
+    refusal.contains("`dry_run`")
 }
 
 #[cfg(test)]

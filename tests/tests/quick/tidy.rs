@@ -8,6 +8,7 @@ mod commands;
 mod errors;
 mod imports;
 mod manual;
+mod messages;
 mod packing;
 mod rows;
 mod shell;

@@ -65,7 +65,6 @@ fn failed(name: &str, target: &TargetStatus) -> Option<Found> {
     let why = target.runs.failure.as_ref()?;
     let text = format!("the last backup of volume {name}, to {}, has failed: {why}", target.place);
     let advice = match &target.plan {
-        Some(_) if why.contains("`blkrepl ") => "do as the reason says; the cluster then tries again".into(),
         Some(plan) => {
             format!("mend the cause; the cluster tries again, and `blkrepl backup run {plan}` does so now")
         }

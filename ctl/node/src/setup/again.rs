@@ -68,5 +68,13 @@ pub fn existing(site: &Site<'_>, wanted: &Wanted<'_>, extras: Extras) -> anyhow:
 /// The answer of a command that has changed nothing. The store may be in use, so its id is not read.
 pub fn found_as_it_is(node: &NodeConfig, file: &Path) -> SetUp {
     let text = format!("{} exists already", node.name);
-    SetUp { node: node.name.clone(), dir: node.dir.clone(), config: file.into(), store: String::new(), text }
+    SetUp {
+        node: node.name.clone(),
+        dir: node.dir.clone(),
+        config: file.into(),
+        store: String::new(),
+        text,
+        outcome: None,
+        remarks: Vec::new(),
+    }
 }

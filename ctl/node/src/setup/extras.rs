@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_host::config::{self, NodeConfig};
 use blkrepl_supervisor::watchdog::choice;
 
-use super::{SetUp, how_to_start, unit, watchdog};
+use super::{SetUp, unit, watchdog};
 
 /// The wishes of the operator.
 #[derive(Clone, Copy, Debug)]
@@ -39,17 +39,16 @@ impl Extras {
         })?;
         let mut made = set_up()?;
         let config = config::load(file)?;
-        let node = &made.node;
+        let node = made.node.clone();
         if let Some(choice) = watchdog {
             let lines = watchdog::prepare(&config, &choice).with_context(|| {
                 format!("{node} is set up, but you have to prepare it for services by hand (docs/how-to/services.md)")
             })?;
-            made.text = format!("{}\n{}", made.text, lines.join("\n"));
+            made.remark(lines.join("\n"));
         }
         if self.start {
             unit::start(&config).with_context(|| format!("{node} is set up, but is not up"))?;
-            made.text =
-                made.text.replacen(&format!("; start it: {}", how_to_start(&config)), ", and runs", 1);
+            made.note_start();
         }
         Ok(made)
     }

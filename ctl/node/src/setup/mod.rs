@@ -73,6 +73,38 @@ pub struct SetUp {
     pub store: String,
     /// A summary for the operator.
     pub text: String,
+    /// The first words of that text, such as "n2 has joined", unless nothing has changed.
+    #[serde(skip)]
+    outcome: Option<String>,
+    /// Its further lines.
+    #[serde(skip)]
+    remarks: Vec<String>,
+}
+
+impl SetUp {
+    fn new(config: &NodeConfig, store: String, outcome: String) -> Self {
+        Self {
+            node: config.name.clone(),
+            dir: config.dir.clone(),
+            config: config.file.clone(),
+            store,
+            text: format!("{outcome}; start it: {}", how_to_start(config)),
+            outcome: Some(outcome),
+            remarks: Vec::new(),
+        }
+    }
+
+    fn remark(&mut self, line: String) {
+        self.text = format!("{}\n{line}", self.text);
+        self.remarks.push(line);
+    }
+
+    /// Takes the advice to start the node out of the text.
+    fn note_start(&mut self) {
+        if let Some(outcome) = &self.outcome {
+            self.text = [&[format!("{outcome}, and runs")][..], &self.remarks].concat().join("\n");
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -273,8 +305,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
     }?;
     files::found(&[(config.id, Files::of(&config.dir))])?;
     write(site.config, &text)?;
-    let text = format!("{name} is a cluster of its own; start it: {}", how_to_start(&config));
-    Ok(SetUp { node: name, dir: config.dir, config: config.file, store, text })
+    Ok(SetUp::new(&config, store, format!("{name} is a cluster of its own")))
 }
 
 /// Lets a machine join a cluster, with this `key` or a new one. May be repeated after it was cut short.
@@ -331,11 +362,11 @@ pub fn join(token: &Token, site: &Site<'_>, key: Option<&Key>) -> anyhow::Result
             bail!("{refusal}");
         }
     };
-    let mut text = format!("{} has joined; start it: {}", config.name, how_to_start(&config));
+    let mut made = SetUp::new(&config, store.to_string(), format!("{} has joined", config.name));
     if !remark.is_empty() {
-        text += &format!("\n{remark}");
+        made.remark(remark);
     }
-    Ok(SetUp { node: config.name, dir: config.dir, config: config.file, store: store.to_string(), text })
+    Ok(made)
 }
 
 /// Asks the cluster to admit a node. The inner error is a refusal. After the outer error the outcome is unknown.

@@ -14,7 +14,7 @@ use blkrepl_raft::ControlError;
 use blkrepl_raft::join::{self, Token};
 use blkrepl_storage::durable;
 
-use super::{SetUp, Site, ask, check_own, how_to_start, text, write};
+use super::{SetUp, Site, ask, check_own, text, write};
 use crate::peers::tls::files::Files;
 use crate::volumes::COMPARE_FILE;
 
@@ -81,8 +81,7 @@ pub fn rejoin(
     Files::of(&config.dir).copy_from(&Files::of(&stage))?;
     join::replace_store(&config.dir, &stage)?;
     remove_stages(&config.dir).with_context(|| format!("cannot remove {}", stage.display()))?;
-    let text = format!("{} has rejoined; start it: {}", config.name, how_to_start(&config));
-    Ok(SetUp { node: config.name, dir: config.dir, config: config.file, store: store.to_string(), text })
+    Ok(SetUp::new(&config, store.to_string(), format!("{} has rejoined", config.name)))
 }
 
 /// Removes a staging directory so that a power cut does not bring its keys back.

@@ -68,8 +68,8 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &Promote) -> Result<
     let loss = loss(ops, record).await;
     if !force {
         return Err(RefusalKind::NotInSync.with(format!(
-            "{my_name} is not in sync with {name}{}: {loss}. Wait for the resync. To accept the loss and start a new \
-             lineage: `blkrepl promote {name} --force`",
+            "{my_name} is not in sync with {name}{}: --force would discard {loss}. Wait for the resync. To accept the \
+             loss and start a new lineage: `blkrepl promote {name} --force`",
             why_not(ops, record)
         )));
     }
@@ -123,13 +123,12 @@ async fn loss(ops: &Arc<Operations>, record: &VolumeRecord) -> String {
     let dirty_bytes = if answered { mine.and_then(|r| r.dirty_bytes) } else { None };
     match dirty_bytes {
         Some(bytes) => format!(
-            "--force would discard up to {bytes} bytes ({}) that {holders} holds and {} lacks",
+            "up to {bytes} bytes ({}) that {holders} holds and {} lacks",
             size::bytes(bytes),
             ops.config.name
         ),
         None => format!(
-            "--force would discard an unknown number of bytes that {holders} may hold and {} lacks (no in-sync \
-             replica answers)",
+            "an unknown number of bytes that {holders} may hold and {} lacks (no in-sync replica answers)",
             ops.config.name
         ),
     }
@@ -159,7 +158,9 @@ async fn force_promote(
     });
     let ended = || format!("the volume's thread on {my_name} has ended");
     let report = judged.await.map_err(|_| ended())?;
-    let report = report.map_err(|why| format!("{name} on {my_name} cannot be promoted: {why}. {loss}"))?;
+    let report = report.map_err(|why| {
+        format!("{name} on {my_name} cannot be promoted: {why}. --force would discard {loss}")
+    })?;
     let op = ClusterOp::ForcePromote {
         volume: record.id,
         expected_epoch: record.epoch,
@@ -167,10 +168,7 @@ async fn force_promote(
         lineage: LineageId(random_id().map_err(Refusal::failed)?),
         fork_epoch: record.shared_epoch(&report),
     };
-    let text = format!(
-        "{my_name} is primary of {name} by force, in a new lineage; {}",
-        loss.replacen("--force would discard", "discarded:", 1)
-    );
+    let text = format!("{my_name} is primary of {name} by force, in a new lineage; discarded: {loss}");
     if let Err(refusal) = ops.cluster.submit(op).await {
         // If the outcome is unknown, a newer epoch or a timeout ends the replica's wait for the forced promotion.
         if refusal.kind != RefusalKind::Uncertain {
