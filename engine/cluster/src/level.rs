@@ -79,6 +79,8 @@ impl Level {
     pub const ISSUERS: Self = Self(13);
     /// The standby of a mirror records by which point the source can prove that it has not gone back in time.
     pub const MIRROR_PROOFS: Self = Self::ISSUERS;
+    /// A request may name a volume by its id.
+    pub const VOLUME_IDS: Self = Self::ISSUERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::ISSUERS;
 }

@@ -3,6 +3,7 @@
 
 mod activation;
 mod bad_input;
+mod by_id;
 mod command_reference;
 mod compatible;
 mod config_reference;

@@ -145,6 +145,9 @@ pub struct CatchUp {}
 pub struct CaughtUp {
     /// Why the node's view may be out of date all the same; `null` if it is current.
     pub outdated: Option<String>,
+    /// The cluster's feature level; 0 from a node that does not know level 13.
+    #[serde(default)]
+    pub feature_level: u32,
 }
 
 /// The last events of any node.

@@ -5,6 +5,7 @@
 
 mod backup;
 mod balance;
+mod by_id;
 mod cluster;
 mod health;
 mod mirror;
@@ -23,6 +24,8 @@ use self::Policy::{Change, Inspect, Look};
 use self::Secrets::{InHistory, InServices, InStatus, Nowhere};
 pub use self::backup::*;
 pub use self::balance::*;
+use self::by_id::{Names, change_names};
+pub use self::by_id::{by_id, id_in};
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::mirror::*;
@@ -154,6 +157,15 @@ macro_rules! requests {
                 }
             }
 
+            /// Calls `change` for each text in the fields `volume` and `volumes`.
+            fn change_volume_names(&mut self, change: &mut dyn FnMut(&mut String)) {
+                match self {
+                    $(Self::$name($name { $($field),* }) => {
+                        $(change_names!($field, $field, change);)*
+                    })*
+                }
+            }
+
             /// The names of the fields that the audit line shows, in order.
             pub fn audited_fields(&self) -> Vec<&'static str> {
                 // The patterns have no `..`, so a new field does not compile until its row names it.
@@ -254,7 +266,7 @@ requests! {
     MirrorVerify { mirror, repair, stop } -> Done, Change, FullNode, Operators;
     MirrorDelete { mirror, lost, dry_run } -> Done, Change, FullNode, Operators;
     VolumeFormatted { volume } -> Done, Change, FullNode, Hosts;
-    VolumeWatch { labels } -> VolumeChange, Look(Nowhere), AnyNode, Hosts;
+    VolumeWatch { labels, volumes } -> VolumeChange, Look(Nowhere), AnyNode, Hosts;
     VolumeRename { volume, to } -> Done, Change, FullNode, Operators;
     VolumeRecreate { volume, discard_data, discard_differing, compare } -> Done, Change, FullNode, Local;
     Promote { volume, force, discard_inconsistent } -> Done, Change, FullNode, Operators;

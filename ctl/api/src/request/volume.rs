@@ -273,6 +273,10 @@ pub struct VolumeWatch {
     #[arg(long = "label", short = 'l', value_name = "SELECTOR")]
     #[serde(default)]
     pub labels: Vec<String>,
+    /// Only the volumes with these names or ids; all if empty. Needs feature level 13.
+    #[arg(skip)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// Give a volume another name.

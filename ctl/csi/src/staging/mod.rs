@@ -176,7 +176,7 @@ impl Stager {
         );
         if volume.life.blank && writers > 0 {
             file_system::format(device, usage.content)?;
-            self.storage.change(VolumeFormatted { volume: volume.name })?;
+            self.storage.change(VolumeFormatted { volume: self.storage.naming(&volume) })?;
         }
         if is_raw {
             return Ok(());

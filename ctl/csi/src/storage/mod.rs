@@ -6,12 +6,14 @@ pub(crate) mod volumes;
 pub(crate) mod wish;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blkrepl_api::changes::{VolumeBrief, VolumeChange};
 use blkrepl_api::client::{ANSWER_TIMEOUT, AdminClient};
-use blkrepl_api::request::{CatchUp, CaughtUp, VolumeGrant, VolumeWatch};
+use blkrepl_api::request::{CatchUp, CaughtUp, VolumeGrant, VolumeWatch, by_id};
 use blkrepl_api::{Admin, Request};
+use blkrepl_cluster::Level;
 
 use crate::fault::{Code, Fault, Result, require};
 
@@ -20,6 +22,8 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Storage {
     pub admin: Admin,
+    /// At the last lookup, all nodes took ids in requests.
+    knows_ids: AtomicBool,
 }
 
 /// A change of the grants of one volume, for one host.
@@ -45,6 +49,12 @@ impl Changes {
             }
         }
     }
+
+    /// The volumes of the first batch.
+    fn present(mut self) -> Result<Vec<VolumeBrief>> {
+        let added = |change| if let VolumeChange::Added(volume) = change { Some(volume) } else { None };
+        Ok(self.batch()?.into_iter().filter_map(added).collect())
+    }
 }
 
 fn stopped() -> Fault {
@@ -54,32 +64,50 @@ fn stopped() -> Fault {
 impl Storage {
     /// `admin` is an admin socket, or the folder of a client.
     pub(crate) fn new(admin: impl Into<PathBuf>) -> Self {
-        Self { admin: Admin::new(admin.into()) }
+        Self { admin: Admin::new(admin.into()), knows_ids: AtomicBool::new(false) }
     }
 
-    /// Fails without a quorum. One connection serves both requests, so that one node answers them.
+    /// Fails without a quorum.
     pub(crate) fn changes(&self) -> Result<Changes> {
+        self.watch(Vec::new())
+    }
+
+    /// The changes of at least the volumes with these names or ids. One connection serves both requests, so that one
+    /// node answers them.
+    fn watch(&self, volumes: Vec<String>) -> Result<Changes> {
         let mut client = AdminClient::connect(&self.admin.socket, STREAM_TIMEOUT)?;
         client.send_with_kinds(&CatchUp {}.into())?;
-        let outdated = client.receive::<CaughtUp>()?.ok_or_else(stopped)?.outdated;
+        let CaughtUp { outdated, feature_level } = client.receive()?.ok_or_else(stopped)?;
         require!(outdated.is_none(), Unavailable, "{}", outdated.unwrap_or_default());
-        client.send_with_kinds(&VolumeWatch { labels: Vec::new() }.into())?;
+        let knows_ids = feature_level >= Level::VOLUME_IDS.into();
+        self.knows_ids.store(knows_ids, Ordering::Relaxed);
+        let volumes = if knows_ids { volumes } else { Vec::new() };
+        client.send_with_kinds(&VolumeWatch { labels: Vec::new(), volumes }.into())?;
         Ok(Changes(client))
     }
 
     /// All volumes that this client may see, including the retired ones.
     pub(crate) fn volumes(&self) -> Result<Vec<VolumeBrief>> {
-        let added = |change| if let VolumeChange::Added(volume) = change { Some(volume) } else { None };
-        Ok(self.changes()?.batch()?.into_iter().filter_map(added).collect())
+        self.changes()?.present()
+    }
+
+    /// The volume with this id, also if it is retired.
+    fn with_id(&self, id: &str) -> Result<Option<VolumeBrief>> {
+        Ok(self.watch(vec![by_id(id)])?.present()?.into_iter().find(|it| it.id == id))
     }
 
     pub(crate) fn volume(&self, id: &str) -> Result<VolumeBrief> {
-        let found = self.volumes()?.into_iter().find(|it| it.id == id && it.life.retired.is_none());
+        let found = self.with_id(id)?.filter(|it| it.life.retired.is_none());
         found.ok_or_else(|| Fault(Code::NotFound, format!("blkrepl has no volume with the id {id}")))
     }
 
     pub(crate) fn named(&self, name: &str) -> Result<Option<VolumeBrief>> {
-        Ok(self.volumes()?.into_iter().find(|it| it.name == name))
+        Ok(self.watch(vec![name.into()])?.present()?.into_iter().find(|it| it.name == name))
+    }
+
+    /// What names a volume in a request: its id, or its name while some nodes run an earlier release.
+    pub(crate) fn naming(&self, volume: &VolumeBrief) -> String {
+        if self.knows_ids.load(Ordering::Relaxed) { by_id(&volume.id) } else { volume.name.clone() }
     }
 
     /// Takes all steps of a change.
@@ -90,7 +118,7 @@ impl Storage {
 
     /// Never takes a volume from another host.
     pub(crate) fn grant(&self, volume: &VolumeBrief, how: Grant, host: &str) -> Result<()> {
-        let mut request = VolumeGrant { volume: volume.name.clone(), ..Default::default() };
+        let mut request = VolumeGrant { volume: self.naming(volume), ..Default::default() };
         let host = Some(host.into());
         match how {
             Grant::Write => request.to = host,

@@ -28,11 +28,15 @@ impl Snapshot {
 impl Storage {
     /// The points of one volume, or of all volumes that are served.
     pub(crate) fn snapshots(&self, of: Option<&str>) -> Result<Vec<Snapshot>> {
-        let volumes = self.volumes()?.into_iter().filter(|it| of.is_none_or(|id| it.id == id));
-        let volumes = BTreeMap::from_iter(volumes.map(|it| (it.name.clone(), it)));
-        let Some(first) = volumes.keys().next() else { return Ok(Vec::new()) };
+        let volumes = match of {
+            Some(id) => Vec::from_iter(self.with_id(id)?),
+            None => self.volumes()?,
+        };
+        let Some(first) = volumes.first() else { return Ok(Vec::new()) };
+        let volume = of.is_some().then(|| first.name.clone());
+        let volumes = BTreeMap::from_iter(volumes.into_iter().map(|it| (it.name.clone(), it)));
         // A volume that is being retired changes its name. That must not look as if its snapshots were gone.
-        let listed = self.admin.ask(&SnapshotList { volume: of.map(|_| first.clone()) });
+        let listed = self.admin.ask(&SnapshotList { volume });
         let mut all = Vec::new();
         for list in listed.map_err(|why| Fault(Code::Unavailable, why.text))?.volumes {
             let with_volume = |point| Some(Snapshot { volume: volumes.get(&list.volume)?.clone(), point });
@@ -54,7 +58,7 @@ impl Storage {
         if let Some(made) = self.snapshot_named(volume, name)? {
             return Ok(made);
         }
-        let volumes = vec![self.volume(volume)?.name];
+        let volumes = vec![self.naming(&self.volume(volume)?)];
         let result =
             self.change(SnapshotCreate { volumes, name: name.into(), pin: true, ..Default::default() });
         require!(
@@ -70,7 +74,7 @@ impl Storage {
     pub(crate) fn delete_snapshot(&self, id: &str) -> Result<()> {
         let Some(Snapshot { volume, point }) = found(self.snapshot(id))? else { return Ok(()) };
         self.change(SnapshotDelete {
-            volumes: vec![volume.name],
+            volumes: vec![self.naming(&volume)],
             name: point.name,
             keep_bookmark: false,
             dry_run: false,

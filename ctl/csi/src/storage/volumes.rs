@@ -97,8 +97,9 @@ impl Storage {
                 );
             }
             least = point.as_ref().map_or(volume.size, |point| point.size);
-            request.from =
-                Some(volume.name + &point.map(|point| format!("@{}", point.name)).unwrap_or_default());
+            request.from = Some(
+                self.naming(&volume) + &point.map(|point| format!("@{}", point.name)).unwrap_or_default(),
+            );
             labels.insert(SOURCE_LABEL.into(), id.clone());
         }
         let mut nodes = self.admin.partial_status(&[])?.nodes;
@@ -122,7 +123,7 @@ impl Storage {
             let mut nodes = self.admin.partial_status(&[])?.nodes;
             nodes.retain(|node| volume.replicas.contains(&node.name));
             check_fits(&nodes, size)?;
-            self.change(VolumeResize { volume: volume.name, size })?;
+            self.change(VolumeResize { volume: self.naming(&volume), size })?;
         }
         Ok(size)
     }
@@ -132,7 +133,12 @@ impl Storage {
         let Some(volume) = found(self.volume(id))? else { return Ok(()) };
         let users = holders(&volume).join(" and ");
         require!(users.is_empty(), FailedPrecondition, "volume {} is still granted to {users}", volume.name);
-        self.change(VolumeDelete { volume: volume.name, lost: false, keep_pinned: true, dry_run: false })
+        self.change(VolumeDelete {
+            volume: self.naming(&volume),
+            lost: false,
+            keep_pinned: true,
+            dry_run: false,
+        })
     }
 
     /// The bytes of new volumes that would still fit if all volumes were full, and those of the largest such volume.

@@ -12,8 +12,9 @@ use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, StatusView, Type
 use blkrepl_host::task;
 use blkrepl_raft::only_votes;
 
-use super::server::{AdminApi, ReplyFuture, to_reply};
+use super::server::{AdminApi, NamingFuture, ReplyFuture, to_reply};
 use super::watch::Watcher;
+use crate::cluster::meant::Meant;
 use crate::cluster::{Cluster, asker};
 use crate::operations::backup::{plans, record};
 use crate::operations::balance::commands::{empty_node, empty_pool, rebalance};
@@ -60,6 +61,23 @@ impl AdminApi for Dispatcher {
 
     fn is_own(&self, pid: i32) -> bool {
         plans::is_job(&self.operations, pid)
+    }
+
+    fn name_volumes(&self, mut request: Request) -> NamingFuture {
+        let dispatcher = self.clone();
+        Box::pin(async move {
+            let mut has_ids = false;
+            request.replace_ids(|_| {
+                has_ids = true;
+                None
+            });
+            // This node may not know of the volume yet. If it cannot catch up, `dispatch` says so.
+            if has_ids {
+                let _is_checked_again = check_answerable(&dispatcher, &request).await;
+            }
+            let meant = Meant::by(&mut request, &dispatcher.cluster.state());
+            (request, meant)
+        })
     }
 
     fn handle(&self, request: Request) -> ReplyFuture {
@@ -144,7 +162,7 @@ routes! { |r, cluster, ops, historian|
     Maintenance => maintenance::set(ops, r.on).await,
     NotifySet => notify::set(cluster, r.settings.clone()).await,
     NotifyShow => Ok(channels(&cluster.state())),
-    CatchUp => Ok(CaughtUp { outdated: cluster.why_behind().await }),
+    CatchUp => Ok(CaughtUp { outdated: cluster.why_behind().await, feature_level: cluster.state().level.into() }),
     Intent => Ok(intent(cluster).await),
     EventsOf => events::of_node(cluster, &r.node).await,
     NotifyOff => notify::off(cluster).await,

@@ -29,6 +29,7 @@ use super::secrets;
 use super::watch::Watcher;
 use crate::access::redact::event_for;
 use crate::access::{AccessGate, Caller, Rights};
+use crate::cluster::meant::Meant;
 use crate::events::EventLog;
 use crate::listener::Acceptor;
 
@@ -41,6 +42,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A boxed future of a reply.
 pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Reply> + Send>>;
+/// A boxed future of a request without ids, and of the volumes that its ids have meant.
+pub(crate) type NamingFuture = Pin<Box<dyn Future<Output = (Request, Meant)> + Send>>;
 
 pub(super) type Reader = dyn AsyncBufRead + Unpin + Send;
 pub(super) type Writer = dyn AsyncWrite + Unpin + Send;
@@ -48,6 +51,11 @@ pub(super) type Writer = dyn AsyncWrite + Unpin + Send;
 /// Carries out requests other than events.
 pub(crate) trait AdminApi: Send + Sync + 'static {
     fn handle(&self, request: Request) -> ReplyFuture;
+
+    /// Replaces the ids of volumes by their names, which operations and the audit line need.
+    fn name_volumes(&self, request: Request) -> NamingFuture {
+        Box::pin(async { (request, Meant::default()) })
+    }
 
     /// Takes over the connection on which this request was granted. Drops `running` when the relay has ended.
     fn relay(
@@ -285,6 +293,8 @@ impl AdminServer {
             return to_reply(&all.map(|event| event_for(rights, event)).collect::<Vec<_>>());
         }
         busy.store(true, Ordering::Relaxed);
+        let (request, meant) = self.api.name_volumes(request.clone()).await;
+        let request = &request;
         let entry = match sender {
             _ if request.policy() != Policy::Change => None,
             Sender::Local(caller) if self.api.is_own(caller.pid) => None,
@@ -293,7 +303,7 @@ impl AdminServer {
             }
             Sender::Remote(..) => Some(self.audit.begin(sender, None, request)),
         };
-        let reply = self.api.handle(request.clone()).await;
+        let reply = meant.holds_in(self.api.handle(request.clone())).await;
         entry.into_iter().for_each(|entry| entry.end(&reply));
         busy.store(false, Ordering::Relaxed);
         match request.policy() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use blkrepl_api::Refusal;
 use blkrepl_api::changes::{QUIET_INTERVAL, VolumeBrief, VolumeChange};
 use blkrepl_api::filter::Selector;
-use blkrepl_api::request::VolumeWatch;
+use blkrepl_api::request::{VolumeWatch, id_in};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use tokio::time::{Instant, timeout_at};
 
@@ -14,6 +14,8 @@ use crate::cluster::{Cluster, asker};
 pub(crate) struct Watcher {
     cluster: Arc<Cluster>,
     selectors: Vec<Selector>,
+    /// The names and ids of the only volumes of interest; all are if this is empty.
+    volumes: Vec<String>,
     /// The state that the client knows. A slow client skips states, so nothing queues up for it.
     told: Option<Arc<ClusterState>>,
 }
@@ -21,7 +23,7 @@ pub(crate) struct Watcher {
 impl Watcher {
     pub(super) fn new(cluster: &Arc<Cluster>, request: &VolumeWatch) -> Result<Self, Refusal> {
         let selectors = request.labels.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-        Ok(Self { cluster: Arc::clone(cluster), selectors, told: None })
+        Ok(Self { cluster: Arc::clone(cluster), selectors, volumes: request.volumes.clone(), told: None })
     }
 
     /// The next lines. Fails if this node may have missed changes.
@@ -50,8 +52,13 @@ impl Watcher {
     }
 
     fn between(&self, before: &ClusterState, now: &ClusterState) -> Vec<VolumeChange> {
-        let is_selected =
-            |it: &&VolumeRecord| asker::sees(it) && self.selectors.iter().all(|all| all.holds(&it.labels));
+        let is_named = |it: &VolumeRecord| {
+            self.volumes.is_empty()
+                || self.volumes.iter().any(|text| *text == it.name || id_in(text) == Some(it.id))
+        };
+        let is_selected = |it: &&VolumeRecord| {
+            is_named(it) && asker::sees(it) && self.selectors.iter().all(|all| all.holds(&it.labels))
+        };
         let brief =
             |state, it: Option<&VolumeRecord>| it.filter(is_selected).map(|it| VolumeBrief::of(state, it));
         let line = |(_, old, new)| match (brief(before, old), brief(now, new)) {

@@ -1,10 +1,12 @@
 //! Looks up what a request names in the cluster state, with refusals that say what exists instead.
 
+use blkrepl_api::request::id_in;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
 use super::asker::sees;
+use super::meant;
 
 /// Fails unless the cluster runs at feature level `level` or above.
 pub(crate) fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(), Refusal> {
@@ -12,12 +14,20 @@ pub(crate) fn check_level(state: &ClusterState, level: Level, what: &str) -> Res
 }
 
 pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, Refusal> {
-    state.volume_by_name(name).filter(|volume| sees(volume)).ok_or_else(|| {
-        if let Some(renamed) = renamed_from(state, name).next() {
-            return RefusalKind::NotFound.with(format!("volume {name} is named {} now", renamed.name));
+    if let Some(volume) = state.volume_by_name(name).filter(|volume| sees(volume)) {
+        if meant::is_other(volume) {
+            let text = format!("volume {name} was renamed or deleted meanwhile; see `blkrepl volume list`");
+            return Err(RefusalKind::NotFound.with(text));
         }
-        Refusal::unknown_volume(name, state.volumes.values().filter(|v| sees(v)).map(|v| v.name.as_str()))
-    })
+        return Ok(volume);
+    }
+    if let Some(id) = id_in(name) {
+        return Err(RefusalKind::NotFound.with(format!("no volume has the id {id}")));
+    }
+    if let Some(renamed) = renamed_from(state, name).next() {
+        return Err(RefusalKind::NotFound.with(format!("volume {name} is named {} now", renamed.name)));
+    }
+    Err(Refusal::unknown_volume(name, state.volumes.values().filter(|v| sees(v)).map(|v| v.name.as_str())))
 }
 
 pub(crate) fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Refusal> {

@@ -5,6 +5,7 @@ pub(crate) mod calls;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod lookup;
+pub(crate) mod meant;
 pub(crate) mod pages;
 mod quorum;
 pub(crate) mod reports;
