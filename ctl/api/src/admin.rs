@@ -92,7 +92,7 @@ impl Admin {
     /// The snapshots and bookmarks of a volume.
     pub fn snapshots(&self, volume: &str) -> Result<VolumeSnapshots, Refusal> {
         let mut view = self.ask(&request::SnapshotList { volume: Some(volume.to_owned()) })?;
-        view.volumes.pop().ok_or_else(|| format!("the node has not listed volume {volume}").into())
+        view.volumes.pop().ok_or_else(|| Refusal::failed(format!("the node has not listed volume {volume}")))
     }
 
     /// Repeats a request until all its steps are done, and tells `progress` of each step. Fails if the name `volume`

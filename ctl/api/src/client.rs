@@ -359,7 +359,7 @@ mod tests {
         });
         let request = request::Demote { volume: "v".into() };
         let error = ask(&socket, &request, STATUS_TIMEOUT).unwrap_err();
-        assert_eq!(Refusal::from(error), Refusal::from("no volume is named 'v'"));
+        assert_eq!(Refusal::from(error), Refusal::failed("no volume is named 'v'"));
         let asked = [r#"{"op":"demote","volume":"v","kinds":true}"#, r#"{"op":"demote","volume":"v"}"#];
         assert_eq!(node.join().unwrap(), asked);
     }

@@ -39,7 +39,7 @@ pub enum RefusalKind {
     Failed,
 }
 
-/// A refusal. Converting a plain text gives the kind [`RefusalKind::Failed`].
+/// Why a request was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[error("{text}")]
@@ -76,7 +76,7 @@ impl Refusal {
 
     /// A refusal of the kind [`RefusalKind::Failed`], with the text of `error`.
     pub fn failed(error: impl std::fmt::Display) -> Self {
-        error.to_string().into()
+        RefusalKind::Failed.with(error.to_string())
     }
 
     /// A refusal of the kind [`RefusalKind::Invalid`], with the text of `error`.
@@ -134,12 +134,6 @@ impl Refusal {
     }
 }
 
-impl From<String> for Refusal {
-    fn from(text: String) -> Self {
-        RefusalKind::Failed.with(text)
-    }
-}
-
 impl From<&Refused> for RefusalKind {
     fn from(reason: &Refused) -> Self {
         use Refused as R;
@@ -167,12 +161,6 @@ impl From<Refused> for Refusal {
 impl From<CommandError> for Refusal {
     fn from(error: CommandError) -> Self {
         Self::failed(error)
-    }
-}
-
-impl From<&str> for Refusal {
-    fn from(text: &str) -> Self {
-        text.to_owned().into()
     }
 }
 
@@ -214,7 +202,7 @@ impl From<RefusalBody> for Refusal {
     fn from(body: RefusalBody) -> Self {
         match body {
             RefusalBody::Full(refusal) => refusal,
-            RefusalBody::Text(text) => text.into(),
+            RefusalBody::Text(text) => Self::failed(text),
         }
     }
 }

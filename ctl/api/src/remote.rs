@@ -143,7 +143,7 @@ pub fn lines(nodes: &BTreeMap<String, String>) -> String {
 }
 
 fn greet(name: &str, address: &str, identity: &Identity) -> Result<(Stream, Greeting), Refusal> {
-    let failed = |why: String| Refusal::from(format!("{name} at {address}: {why}"));
+    let failed = |why: String| Refusal::failed(format!("{name} at {address}: {why}"));
     let (stream, reply) = exchange(address, identity).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => failed("no answer in time".into()),
         _ => failed(error.to_string()),

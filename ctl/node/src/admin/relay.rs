@@ -25,7 +25,7 @@ pub(super) fn address(cluster: &Cluster, request: &NbdRelay) -> Result<ServerAdd
     let address = if request.second { addrs.other(&addrs.nbd) } else { Some(addrs.nbd.clone()) };
     address
         .and_then(|address| target_of(&address))
-        .ok_or_else(|| format!("{} has no such address", request.node).into())
+        .ok_or_else(|| Refusal::failed(format!("{} has no such address", request.node)))
 }
 
 /// Relays on a thread of its own, and then drops `running`. After a failure the command finds its connection closed,

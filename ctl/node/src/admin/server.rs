@@ -432,7 +432,7 @@ pub(super) async fn read_line(read: &mut Reader) -> std::io::Result<Option<Vec<u
 /// Turns a value into a reply.
 pub(crate) fn to_reply(value: &impl serde::Serialize) -> Reply {
     serde_json::to_value(value).map_or_else(
-        |error| Refusal::from(format!("the answer cannot be written as JSON: {error}")).into(),
+        |error| Refusal::failed(format!("the answer cannot be written as JSON: {error}")).into(),
         Reply::Ok,
     )
 }
@@ -466,7 +466,7 @@ mod tests {
 
     impl AdminApi for Fake {
         fn watch(&self, _: &request::VolumeWatch) -> Result<Watcher, Refusal> {
-            Err("there is no cluster".into())
+            Err(Refusal::failed("there is no cluster"))
         }
 
         fn handle(&self, request: Request) -> ReplyFuture {

@@ -70,7 +70,7 @@ impl Jobs {
         if all.contains_key(plan) {
             return Ok(());
         }
-        let orders = orders(cluster, plan).ok_or("the plan was removed")?;
+        let orders = orders(cluster, plan).ok_or_else(|| Refusal::failed("the plan was removed"))?;
         let id = format!("{:032x}", random_id().map_err(Refusal::failed)?);
         let mut command = Command::new(&self.program);
         let socket = std::path::absolute(&cluster.config.admin).map_err(Refusal::failed)?;
@@ -112,7 +112,7 @@ impl Jobs {
         job.heard = Instant::now();
         job.end = request.end.clone();
         if !cluster.has_lease() {
-            return Err("this node has no lease".into());
+            return Err(Refusal::failed("this node has no lease"));
         }
         Ok(!cluster.is_stopping() && orders(cluster, plan).as_ref() == Some(&job.orders))
     }

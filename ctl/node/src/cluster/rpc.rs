@@ -117,7 +117,7 @@ impl Cluster {
         if to == self.config.id {
             return Ok(self.respond(call).await);
         }
-        let bytes = serde_json::to_vec(&call).map_err(|e| e.to_string())?;
+        let bytes = serde_json::to_vec(&call).map_err(Refusal::failed)?;
         let unreachable = |text| RefusalKind::Unreachable.with(text);
         let sent = if call.only_looks() { Delivery::Repeatably } else { Delivery::Once };
         match tokio::time::timeout(limit, self.control.call_within(to, bytes, sent, limit)).await {
@@ -136,7 +136,8 @@ impl Cluster {
     async fn respond(&self, call: NodeCall) -> NodeAnswer {
         match self.responder.get().and_then(Weak::upgrade) {
             Some(responder) => responder.respond(call).await,
-            None => RefusalForm::Plain.answer(format!("{} is starting or stopping", self.config.name).into()),
+            None => RefusalForm::Plain
+                .answer(Refusal::failed(format!("{} is starting or stopping", self.config.name))),
         }
     }
 
@@ -182,7 +183,8 @@ pub(crate) fn decode<C: Call>(answer: &[u8], name: &str) -> Result<C::Answer, Ca
 }
 
 fn parse(answer: &[u8], name: &str) -> Result<NodeAnswer, Refusal> {
-    serde_json::from_slice(answer).map_err(|e| format!("cannot read the answer of {name}: {e}").into())
+    serde_json::from_slice(answer)
+        .map_err(|e| Refusal::failed(format!("cannot read the answer of {name}: {e}")))
 }
 
 fn interpret<C: Call>(answer: NodeAnswer, name: &str) -> Result<C::Answer, CallError> {
@@ -197,7 +199,7 @@ fn interpret<C: Call>(answer: NodeAnswer, name: &str) -> Result<C::Answer, CallE
             let why = format!(
                 "the answer of {name} does not fit the call; run one version of blkrepl on all nodes"
             );
-            CallError::Unknown(why.into())
+            CallError::Unknown(Refusal::failed(why))
         }),
     }
 }

@@ -770,10 +770,12 @@ async fn change(attachments: &Attachments, op: ClusterOp) -> Result<(), Refusal>
     let index = match attachments.cluster.control.submit(op).await {
         Ok(Applied::Done { index, .. }) => index,
         Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => return Err(why.into()),
-        Err(error) => return Err(format!("the attachment cannot be agreed on: {error}; try again").into()),
+        Err(error) => {
+            return Err(Refusal::failed(format!("the attachment cannot be agreed on: {error}; try again")));
+        }
     };
     if !attachments.cluster.applied(index, STATE_TIMEOUT).await {
-        return Err("the attachment does not show here yet; try again".into());
+        return Err(Refusal::failed("the attachment does not show here yet; try again"));
     }
     Ok(())
 }

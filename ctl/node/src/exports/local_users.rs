@@ -100,7 +100,9 @@ impl LocalUsers {
             Some(OtherEnd::Tcp { client, server }) => self.caller_of(*client, *server).await,
             None => None,
         };
-        let caller = caller.ok_or("the kernel does not say which user has connected; use a certificate")?;
+        let caller = caller.ok_or_else(|| {
+            Refusal::failed("the kernel does not say which user has connected; use a certificate")
+        })?;
         let uid = caller.uid.to_string();
         if self.config.local_users.contains(&uid) || self.operators.rights(&caller).await == Rights::Change {
             return Ok(());

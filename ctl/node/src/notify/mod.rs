@@ -79,7 +79,7 @@ pub(crate) async fn deliver(
 ) -> Result<(), Refusal> {
     let sending = task::spawn_blocking(move || {
         let state = notifier.cluster.state();
-        let settings = &state.outbox.as_ref().ok_or(notify::OFF)?.settings;
+        let settings = &state.outbox.as_ref().ok_or_else(|| Refusal::failed(notify::OFF))?.settings;
         let what = format!("{} from {}", channel.word(), notifier.cluster.config.name);
         let result = send::send(&notifier.cluster.config, settings, channel, &message)
             .map_err(|why| format!("{what}: {why}"));
@@ -88,7 +88,7 @@ pub(crate) async fn deliver(
             Err(why) => NewEvent::new(EventKind::NotifyFailed, why),
         };
         notifier.events.record(None, event);
-        result
+        result.map_err(Refusal::failed)
     });
-    Ok(sending.await.map_err(Refusal::failed)??)
+    sending.await.map_err(Refusal::failed)?
 }

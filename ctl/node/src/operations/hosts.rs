@@ -125,7 +125,7 @@ pub(crate) async fn pass_on(ops: Arc<Operations>) {
 impl Handler<calls::Heartbeats> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Heartbeats) -> Result<BTreeMap<String, u64>, Refusal> {
         if !self.cluster.leads() {
-            return Err("it does not lead".into());
+            return Err(Refusal::failed("it does not lead"));
         }
         Ok(lock(&self.heartbeats.0).hear(hosts(&self.state()), &call.hosts, Instant::now()))
     }

@@ -13,7 +13,7 @@ const TIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Sets the levels if some are given, and returns the levels in effect.
 pub(crate) fn levels(wanted: Option<&str>, for_s: Option<u64>) -> Result<LevelsView, Refusal> {
-    let switch = levels::switch().ok_or("this process has no log")?;
+    let switch = levels::switch().ok_or_else(|| Refusal::failed("this process has no log"))?;
     if let Some(text) = wanted {
         let time = for_s.map_or(TIME_DEFAULT, Duration::from_secs);
         if time.is_zero() || time > TIME_MAX {

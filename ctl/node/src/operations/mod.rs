@@ -162,6 +162,6 @@ impl Operations {
     ) -> Result<T, Refusal> {
         let ops = Arc::clone(self);
         let done = task::spawn_blocking(move || work(&ops)).await;
-        done.unwrap_or_else(|_| Err(format!("{} panicked; see its log", self.config.name).into()))
+        done.unwrap_or_else(|_| Err(Refusal::failed(format!("{} panicked; see its log", self.config.name))))
     }
 }

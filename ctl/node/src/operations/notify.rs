@@ -52,5 +52,5 @@ pub(crate) async fn test(ops: &Arc<Operations>) -> Result<Done, Refusal> {
         lines.push(result.map_or_else(|why| why.text, |()| format!("{} from {name}: sent", channel.word())));
     }
     let text = lines.join("\n");
-    if failed { Err(text.into()) } else { Ok(Done::of_cluster(text)) }
+    if failed { Err(Refusal::failed(text)) } else { Ok(Done::of_cluster(text)) }
 }

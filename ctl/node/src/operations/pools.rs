@@ -35,7 +35,7 @@ pub(crate) async fn submit(cluster: &Cluster, op: PoolOp) -> Result<LogIndex, Re
 pub(crate) async fn catch_up(cluster: &Cluster, known: Option<LogIndex>) -> Result<(), Refusal> {
     match known {
         Some(index) if !cluster.applied(index, STATE_TIMEOUT).await => {
-            Err("it does not have the latest cluster state yet; try again".into())
+            Err(Refusal::failed("it does not have the latest cluster state yet; try again"))
         }
         _ => Ok(()),
     }
@@ -75,7 +75,9 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
         let pool = all.into_iter().find(|storage| storage.pool.as_ref() == Some(name));
         let (room, error) = pool.map_or((None, None), |pool| (pool.room, pool.error));
         room.ok_or_else(|| {
-            CallError::Refused(error.unwrap_or_else(|| "it has not measured the pool".into()).into())
+            CallError::Refused(Refusal::failed(
+                error.unwrap_or_else(|| "it has not measured the pool".into()),
+            ))
         })
     };
     let measured = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
@@ -175,6 +177,8 @@ impl Handler<calls::Measure> for Operations {
             let storage = self.volumes.measure().await.storage;
             self.blocking(|_| Ok(storage.into_iter().map(pool::capacity::probed).collect())).await
         };
-        tokio::time::timeout(CALL_TIMEOUT, measuring).await.map_err(|_| "its disks do not answer")?
+        tokio::time::timeout(CALL_TIMEOUT, measuring)
+            .await
+            .map_err(|_| Refusal::failed("its disks do not answer"))?
     }
 }

@@ -68,7 +68,7 @@ async fn read(ops: &Operations) -> Result<(NodeConfig, String), Refusal> {
     let refusal = match tokio::time::timeout(READ_TIMEOUT, reading).await {
         Ok(Ok(Ok(read))) => return Ok(read),
         Ok(Ok(Err(error))) => Refusal::invalid(error.to_string()),
-        _ => format!("{} was not read within {READ_TIMEOUT:?}", ops.config.file.display()).into(),
+        _ => Refusal::failed(format!("{} was not read within {READ_TIMEOUT:?}", ops.config.file.display())),
     };
     Err(refusal.reworded(|why| format!("{} keeps its settings: {why}", ops.config.name)))
 }

@@ -27,7 +27,7 @@ use crate::events::NewEvent;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn failed(error: impl std::fmt::Display) -> Refusal {
-    format!("{error:#}").into()
+    Refusal::failed(format!("{error:#}"))
 }
 
 /// Waits until a newly founded cluster is at `level` and has recorded its keys, and returns the cluster state. After a

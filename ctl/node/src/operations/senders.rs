@@ -142,7 +142,7 @@ pub(crate) async fn pass_on(ops: Arc<Operations>) {
 impl Handler<calls::BeatSenders> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::BeatSenders) -> Result<SharedHosts, Refusal> {
         if !self.cluster.leads() {
-            return Err("it does not lead".into());
+            return Err(Refusal::failed("it does not lead"));
         }
         Ok(lock(&self.senders.0).hear(call.hosts, Instant::now()))
     }

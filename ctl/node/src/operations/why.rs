@@ -48,9 +48,10 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
         case.lost_quorum = ops.cluster.no_quorum().await;
     }
     // `explain` simulates the cluster once per node, so keep it off this thread, which renews the leases.
-    let view = task::spawn_blocking(move || case.explain(id, only)).await.map_err(|e| e.to_string())?;
-    let mut view =
-        view.ok_or_else(|| format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`"))?;
+    let view = task::spawn_blocking(move || case.explain(id, only)).await.map_err(Refusal::failed)?;
+    let mut view = view.ok_or_else(|| {
+        Refusal::failed(format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`"))
+    })?;
     if let Some(hint) = hint {
         view.reason = format!("there is no Raft leader. {hint}");
     }

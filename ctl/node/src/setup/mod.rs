@@ -392,7 +392,7 @@ fn ask(
             Err(error) => Err(Refusal::from(error).text),
         },
         Ok(JoinReply::Known) => Ok(Ok(String::new())),
-        Ok(JoinReply::Refused(why)) => Ok(Err(why.into())),
+        Ok(JoinReply::Refused(why)) => Ok(Err(Refusal::failed(why))),
         Err(error) => Err(error.to_string()),
     };
     admitted.map_err(again)

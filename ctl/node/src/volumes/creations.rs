@@ -37,10 +37,10 @@ impl Creations {
     pub(crate) fn begin(&self, volume: VolumeId, name: &str) -> Result<(), Refusal> {
         let mut known = self.lock();
         if known.undone.contains(&volume) {
-            return Err(given_up(name).into());
+            return Err(Refusal::failed(given_up(name)));
         }
         if known.under_way.iter().any(|(other, (taken, _))| *other != volume && taken == name) {
-            return Err(busy(name).into());
+            return Err(Refusal::failed(busy(name)));
         }
         known.under_way.insert(volume, (name.to_owned(), Instant::now()));
         Ok(())
@@ -59,7 +59,7 @@ impl Creations {
     /// # Errors
     /// The creation was given up.
     pub(crate) fn check_wanted(&self, volume: VolumeId, name: &str) -> Result<(), Refusal> {
-        if self.lock().undone.contains(&volume) { Err(given_up(name).into()) } else { Ok(()) }
+        if self.lock().undone.contains(&volume) { Err(Refusal::failed(given_up(name))) } else { Ok(()) }
     }
 
     /// Fails if a creation is still in progress.
@@ -67,7 +67,7 @@ impl Creations {
     /// # Errors
     /// A message that tells the operator what to do.
     pub(crate) fn check_idle(&self, volume: VolumeId) -> Result<(), Refusal> {
-        self.lock().under_way.get(&volume).map_or(Ok(()), |(name, _)| Err(busy(name).into()))
+        self.lock().under_way.get(&volume).map_or(Ok(()), |(name, _)| Err(Refusal::failed(busy(name))))
     }
 
     /// Fails if the volume's creation began here less than [`CREATION_TIMEOUT`] ago, so that the coordinating node may
@@ -81,7 +81,7 @@ impl Creations {
         match CREATION_TIMEOUT.checked_sub(since.elapsed()) {
             Some(left) if !left.is_zero() => {
                 let left = left.as_secs() + 1;
-                Err(format!("volume {name} may still be created in the next {left} s").into())
+                Err(Refusal::failed(format!("volume {name} may still be created in the next {left} s")))
             }
             _ => Ok(()),
         }

@@ -43,15 +43,21 @@ impl Volumes {
             self.cluster.wait_for(id, RESTART_TIMEOUT, |record| !self.may_take_over(record)).await;
         }
         let state = self.cluster.state();
-        let record = state.volumes.get(&id).ok_or("the volume is gone")?;
+        let record = state.volumes.get(&id).ok_or_else(|| Refusal::failed("the volume is gone"))?;
         self.check_others(record, old_copy)?;
         self.check_files(record, old_copy).await?;
         let old = {
             let mut volumes = self.lock();
-            let slot = volumes.get_mut(&id).ok_or("this node has no replica of the volume")?;
+            let slot = volumes
+                .get_mut(&id)
+                .ok_or_else(|| Refusal::failed("this node has no replica of the volume"))?;
             match &slot.phase {
-                SlotPhase::Opening => return Err("its files are being opened; try again in a moment".into()),
-                SlotPhase::Leaving => return Err("its files are being removed; try again in a moment".into()),
+                SlotPhase::Opening => {
+                    return Err(Refusal::failed("its files are being opened; try again in a moment"));
+                }
+                SlotPhase::Leaving => {
+                    return Err(Refusal::failed("its files are being removed; try again in a moment"));
+                }
                 SlotPhase::Running(_) if self.may_take_over(record) => {
                     return Err(RefusalKind::NotInSync.with(format!(
                         "no other replica has taken over since this node restarted, so the copy here may be the last \
@@ -80,7 +86,7 @@ impl Volumes {
         }
         let how = if old_copy == OldCopy::Compared { Opening::Doubted } else { Opening::Anew };
         Arc::clone(self).open(id, how).await;
-        self.failure(id).map_or(Ok(()), |failure| Err(failure.into()))
+        self.failure(id).map_or(Ok(()), |failure| Err(Refusal::failed(failure)))
     }
 
     /// True while the in-sync set names an earlier incarnation of this node. The leader may then promote this replica
@@ -133,7 +139,7 @@ impl Volumes {
                 }
             }
         });
-        looking.await.map_err(|e| format!("looking at its files panicked: {e}"))?
+        looking.await.map_err(|e| Refusal::failed(format!("looking at its files panicked: {e}")))?
     }
 
     async fn clear_away(
@@ -148,7 +154,10 @@ impl Volumes {
         }
         let place = self.place(record);
         let removing = task::spawn_blocking(move || files::remove(&place));
-        removing.await.map_err(|e| format!("removing its files panicked: {e}"))?.map_err(Refusal::failed)
+        removing
+            .await
+            .map_err(|e| Refusal::failed(format!("removing its files panicked: {e}")))?
+            .map_err(Refusal::failed)
     }
 
     /// Stops the old replica, and waits until the committed in-sync set no longer names it.
@@ -175,7 +184,7 @@ impl Volumes {
             // The old replica's last reports must not be mistaken for reports of the new replica.
             running.pump.abort();
             if !stopped {
-                return Err("the old replica did not stop; restart the node and try again".into());
+                return Err(Refusal::failed("the old replica did not stop; restart the node and try again"));
             }
         }
         self.cluster.control.set_volume_report(
@@ -220,7 +229,7 @@ impl Volumes {
                 }
             }
         }
-        Err(format!("volume {name} keeps changing, so the files here stay; try again").into())
+        Err(Refusal::failed(format!("volume {name} keeps changing, so the files here stay; try again")))
     }
 
     /// Puts the old replica back, with its previous failure if it had one.

@@ -178,7 +178,7 @@ impl Volumes {
                 !self.cluster.is_stopping() && self.sited(&self.cluster.state(), replica.volume).is_some()
             })
         });
-        Ok(zeroed.await.map_err(|error| format!("zeroing it panicked: {error}"))??)
+        Ok(zeroed.await.map_err(|error| Refusal::failed(format!("zeroing it panicked: {error}")))??)
     }
 
     /// Clears this node's leftover of a volume, and tells the cluster. Returns what was done; `None` if there is no

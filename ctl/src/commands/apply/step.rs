@@ -50,7 +50,7 @@ pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&s
         {
             stopped = back;
             // A lost terminal must not leave services down that were only to restart.
-            grace = Some(Grace::begin().map_err(|error| format!("cannot handle signals: {error}"))?);
+            grace = Some(Grace::begin().map_err(|error| Refusal::failed(format!("cannot handle signals: {error}")))?);
         }
         if let Err(error) = take(invocation, step, tell) {
             let mut refusal =
@@ -66,7 +66,7 @@ pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&s
         if let Step::Start { .. } = step {
             stopped = &[];
             if grace.take().is_some_and(Grace::end) && at + 1 < steps.len() {
-                return Err("interrupted; the file is not fully applied, so repeat the command".into());
+                return Err(Refusal::failed("interrupted; the file is not fully applied, so repeat the command"));
             }
         }
     }

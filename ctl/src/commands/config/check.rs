@@ -35,7 +35,7 @@ impl ConfigCheckArgs {
             ConfigError::Read { ref source, .. } => match source.kind() {
                 std::io::ErrorKind::NotFound => RefusalKind::NotFound.with(error.to_string()),
                 std::io::ErrorKind::PermissionDenied => RefusalKind::Denied.with(error.to_string()),
-                _ => error.to_string().into(),
+                _ => Refusal::failed(error.to_string()),
             },
             _ => Refusal::invalid(error.to_string()),
         })?;

@@ -328,7 +328,7 @@ fn best_status(
     admins: &[PathBuf],
     ask: impl Fn(&Path) -> Result<StatusView, ClientError>,
 ) -> Result<StatusView, ClientError> {
-    let mut error = ClientError::Refused(Refusal::from("there is no node").into());
+    let mut error = ClientError::Refused(Refusal::failed("there is no node").into());
     let mut second_best: Option<StatusView> = None;
     for admin in admins {
         match ask(admin) {

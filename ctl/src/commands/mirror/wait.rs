@@ -86,5 +86,5 @@ pub(super) fn locally(view: &MirrorView) -> Stand {
 pub(super) fn overtaken(name: &str, view: Option<&MirrorView>) -> Refusal {
     let now = view
         .map_or_else(|| "it is deleted".into(), |view| format!("this site is now: {}", view.role.words()));
-    format!("mirror {name} was changed meanwhile; {now}").into()
+    Refusal::failed(format!("mirror {name} was changed meanwhile; {now}"))
 }

@@ -99,7 +99,7 @@ pub(crate) fn wait(
         let was_forced = ran && service.history.first().is_some_and(|run| run.forced);
         match (service.state, action) {
             (S::Stopped, ServiceAction::Stop) if was_forced => {
-                return Err(format!("service {name} is stopped, but by force: {last}").into());
+                return Err(Refusal::failed(format!("service {name} is stopped, but by force: {last}")));
             }
             (S::Stopped, ServiceAction::Stop) => return Ok(format!("service {name} is stopped")),
             (S::Stopped, ServiceAction::Move(to)) => {
@@ -110,18 +110,17 @@ pub(crate) fn wait(
                 return Ok(format!("service {name} stays stopped, because {reason}"));
             }
             (S::Stopped, _) | (S::Running, ServiceAction::Stop) => {
-                return Err(format!(
+                return Err(Refusal::failed(format!(
                     "service {name} is {}: another command changed it meanwhile",
                     service.word()
-                )
-                .into());
+                )));
             }
             (S::Running, ServiceAction::Move(to)) if *to != node => {
-                return Err(format!("service {name} runs on {node}, not on {to}: {last}").into());
+                return Err(Refusal::failed(format!("service {name} runs on {node}, not on {to}: {last}")));
             }
             (S::Waiting, _) if service.maintenance => return Ok(service.sentence()),
             (S::Running, _) if lacks_node && has_failed => {
-                return Err(format!("service {name} runs on {node}, but has failed elsewhere: {last}").into());
+                return Err(Refusal::failed(format!("service {name} runs on {node}, but has failed elsewhere: {last}")));
             }
             (S::Running, _) if lacks_node && worked.elapsed() < INSTANCES_TIMEOUT => {}
             (S::Running, _) if lacks_node => return Ok(format!("service {name} runs on {node}; {reason}")),
@@ -134,14 +133,13 @@ pub(crate) fn wait(
             }
             (S::Running, _) => return Ok(format!("service {name} runs on {node}")),
             (S::Failed, _) => {
-                return Err(format!("service {name} is down: {reason}. Last failure: {last}").into());
+                return Err(Refusal::failed(format!("service {name} is down: {reason}. Last failure: {last}")));
             }
             (state, _) if has_failed && *action != ServiceAction::Stop => {
                 let why = if state == S::Stopping { reason } else { last };
-                return Err(format!(
+                return Err(Refusal::failed(format!(
                     "service {name} has failed: {why}. `blkrepl service show {name}` says what happens next"
-                )
-                .into());
+                )));
             }
             _ => {}
         }

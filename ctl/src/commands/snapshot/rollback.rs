@@ -67,7 +67,7 @@ impl SnapshotRollbackArgs {
                 ))
             })?;
             match &snapshots.rollback {
-                Some(rollback) if rollback.is_stuck => return Err(text::rollback(volume, rollback).into()),
+                Some(rollback) if rollback.is_stuck => return Err(Refusal::failed(text::rollback(volume, rollback))),
                 // A short rollback needs no progress.
                 Some(_) if pause < POLL_INTERVAL.1 => {}
                 Some(rollback) => progress.tell(&text::rollback(volume, rollback)),
@@ -93,7 +93,7 @@ fn check_complete(invocation: &Invocation, volume: &str) -> Result<(), Refusal> 
     let ends = [EventKind::RolledBack, EventKind::RollbackIncomplete];
     match events.iter().rfind(|event| event.volume.as_deref() == Some(volume) && ends.contains(&event.kind)) {
         Some(end) if end.kind == EventKind::RollbackIncomplete => {
-            Err(format!("volume {volume}: {}", end.text).into())
+            Err(Refusal::failed(format!("volume {volume}: {}", end.text)))
         }
         _ => Ok(()),
     }

@@ -111,7 +111,9 @@ async fn at_target<T: Send + 'static>(
         .spawn(move || drop(answer.send(work(Path::new(&dir)))))
         .map_err(Refusal::failed)?;
     let result = tokio::time::timeout(TARGET_TIMEOUT, answered).await.ok().and_then(Result::ok);
-    result.ok_or_else(|| format!("{to} does not answer; check its server"))?.map_err(Refusal::failed)
+    result
+        .ok_or_else(|| Refusal::failed(format!("{to} does not answer; check its server")))?
+        .map_err(Refusal::failed)
 }
 
 pub(crate) async fn remove(cluster: &Cluster, name: &str) -> Result<Done, Refusal> {
@@ -173,6 +175,7 @@ impl Handler<calls::FindTarget> for Operations {
         self.cluster.catch_up().await?;
         let BackupPlan { settings, mark, .. } = find(&self.state(), &call.plan)?.clone();
         at_target(&settings.to, move |dir| backup_target::check(dir, &call.plan, &mark)).await?;
-        tool::check_installed("qemu-nbd", "qemu-utils").map_err(|_| "install qemu-utils there".into())
+        tool::check_installed("qemu-nbd", "qemu-utils")
+            .map_err(|_| Refusal::failed("install qemu-utils there"))
     }
 }

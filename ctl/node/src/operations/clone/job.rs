@@ -128,7 +128,7 @@ async fn step(
     let source = source.name.clone();
     let interrupt = interrupt.clone();
     let copied = task::spawn_blocking(move || copy(&ops, &record, &job, (&source, &point), &interrupt)).await;
-    copied.map_err(Refusal::failed)?.map_err(|error| format!("{error:#}").into())
+    copied.map_err(Refusal::failed)?.map_err(|error| Refusal::failed(format!("{error:#}")))
 }
 
 fn copy(

@@ -54,7 +54,7 @@ impl Handler<calls::MirrorChanges> for Operations {
             Some((_, changes)) => changes,
             None => match command(self, volume, Command::Changes { since, until }).await? {
                 Answer::Changes(changes) => changes,
-                _ => return Err("the volume has not answered with its changes".into()),
+                _ => return Err(Refusal::failed("the volume has not answered with its changes")),
             },
         };
         let set = Arc::clone(&changes);

@@ -24,7 +24,7 @@ pub(super) async fn provide(
     wanted: &OutlinedVolume,
 ) -> Result<Option<VolumeId>, Refusal> {
     let state = ops.state();
-    let (name, mirror) = state.mirror_by_id(id).ok_or("the mirror was deleted")?;
+    let (name, mirror) = state.mirror_by_id(id).ok_or_else(|| Refusal::failed("the mirror was deleted"))?;
     let is_meant =
         |volume: &&VolumeRecord| !mirror.owns(volume.id) && mirror.may_take(name, wanted.key, volume);
     if let Some(volume) = state.volumes.values().find(is_meant) {
@@ -41,11 +41,10 @@ pub(super) async fn provide(
     if state.volume_by_name(volume).is_some() {
         let free =
             (2_u32..).map(|n| format!("{volume:.50}-{n}")).find(|name| state.volume_by_name(name).is_none());
-        return Err(format!(
+        return Err(Refusal::failed(format!(
             "the standby has another volume named {volume}; rename that one, or type there {}",
             by_hand(&free.unwrap_or_default())
-        )
-        .into());
+        )));
     }
     let created = async { create(ops, &request(&state, name, mirror, wanted)?).await }.await;
     created.map_err(|why| {
@@ -62,9 +61,13 @@ fn request(
     mirror: &Mirror,
     wanted: &OutlinedVolume,
 ) -> Result<VolumeCreate, Refusal> {
-    let model = state.volumes.get(&mirror.volumes[0]).ok_or("a volume was deleted")?;
+    let model =
+        state.volumes.get(&mirror.volumes[0]).ok_or_else(|| Refusal::failed("a volume was deleted"))?;
     if state.pools.sites(model.id).any(|site| site.pool().is_none()) {
-        return Err(format!("volume {} lies on a disk of its own, so no pool is known", model.name).into());
+        return Err(Refusal::failed(format!(
+            "volume {} lies on a disk of its own, so no pool is known",
+            model.name
+        )));
     }
     let mut nodes = Vec::from_iter(model.replicas.iter().map(|replica| replica.node));
     nodes.sort_by_key(|node| model.primary.is_none_or(|primary| primary.node != *node));

@@ -56,7 +56,7 @@ pub(super) async fn already(ops: &Operations, text: String) -> Result<Done, Refu
 }
 
 pub(super) fn wrong_role(name: &str, role: Role, advice: &str) -> Refusal {
-    format!("{}; {advice}", role.sentence(name)).into()
+    Refusal::failed(format!("{}; {advice}", role.sentence(name)))
 }
 
 /// The refusal of a site that is leaving.
@@ -103,11 +103,10 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
             return carry_out(ops, mirror, Change::Stay, request.dry_run, plan).await;
         }
         (Role::Standby { has_handed: true }, true) => {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "this site has handed mirror {name} over, so the far site may be the source by now. If that site is \
                  gone, type `blkrepl mirror takeover {name} --force`"
-            )
-            .into());
+            )));
         }
         (role, true) | (role @ Role::Leaving { .. }, false) => {
             return already(ops, role.sentence(name)).await;

@@ -27,7 +27,7 @@ use crate::operations::volume::users::{CLOSING_TIMEOUT, check_unused};
 fn check_able(state: &ClusterState) -> Result<(), Refusal> {
     check_level(state, Level::MIRRORS, "mirror volumes")?;
     if !state.security.as_ref().is_some_and(|security| security.required) {
-        return Err("a mirror needs a cluster with TLS; type `blkrepl secure` first".into());
+        return Err(Refusal::failed("a mirror needs a cluster with TLS; type `blkrepl secure` first"));
     }
     Ok(())
 }

@@ -324,8 +324,10 @@ impl Site for NodeSite {
             let volume = &volumes[volume];
             let Access::Point(id) = access else { return Primary::of(&ops, volume, volume.name.clone()) };
             let points = inventory(&ops, volume).await?.points;
-            let point =
-                points.iter().find(|listed| listed.point.id == id).ok_or("the point of the pass is gone")?;
+            let point = points
+                .iter()
+                .find(|listed| listed.point.id == id)
+                .ok_or_else(|| Refusal::failed("the point of the pass is gone"))?;
             Primary::of(&ops, volume, format!("{}@{}", volume.name, point.point.name))
         });
         NbdVolume::open(&primary.await?, access)
@@ -346,7 +348,12 @@ impl Site for NodeSite {
             let mut refusal = Refusal::failed(format!("its snapshot space has {} already", bytes(old)));
             for size in [2 * old, old + old / 4].map(|size| size.min(most).next_multiple_of(1 << 20)) {
                 let step = || async {
-                    let now = ops.state().volumes.get(&volume.id).cloned().ok_or("the volume was deleted")?;
+                    let now = ops
+                        .state()
+                        .volumes
+                        .get(&volume.id)
+                        .cloned()
+                        .ok_or_else(|| Refusal::failed("the volume was deleted"))?;
                     snapshot_space::reserve(&ops, &now, Some(size)).await
                 };
                 if size > old {
@@ -367,8 +374,9 @@ impl Site for NodeSite {
         // The cluster state does not know the writers of a shared volume.
         self.run(|ops, volumes| async move {
             for volume in volumes.iter().filter(|volume| volume.admits_several()) {
-                let primary =
-                    volume.primary.ok_or_else(|| format!("volume {} has no primary", volume.name))?;
+                let primary = volume
+                    .primary
+                    .ok_or_else(|| Refusal::failed(format!("volume {} has no primary", volume.name)))?;
                 let writers = ops
                     .cluster
                     .call(primary.node, calls::Writers { volume: volume.id }, CALL_TIMEOUT)
@@ -390,7 +398,7 @@ impl Site for NodeSite {
             for volume in &volumes {
                 while let Some(rollback) = inventory(&ops, volume).await?.rollback {
                     if rollback.is_stuck {
-                        return Err(text::rollback(&volume.name, &rollback).into());
+                        return Err(Refusal::failed(text::rollback(&volume.name, &rollback)));
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }

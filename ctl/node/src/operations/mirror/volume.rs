@@ -40,7 +40,7 @@ impl Primary {
     pub(super) fn of(ops: &Operations, volume: &VolumeRecord, export: String) -> Result<Self, Refusal> {
         let state = ops.state();
         let node = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
-        let node = node.ok_or_else(|| format!("volume {} has no primary", volume.name))?;
+        let node = node.ok_or_else(|| Refusal::failed(format!("volume {} has no primary", volume.name)))?;
         let addresses = if node.id == ops.config.id {
             vec![ServerAddress::Unix(ops.config.nbd_unix.clone())]
         } else {

@@ -96,11 +96,10 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
         return Ok(Done::of_cluster(text).going());
     }
     if !stuck.is_empty() {
-        return Err(format!(
+        return Err(Refusal::failed(format!(
             "no other node can serve {stuck}, so {name} still does. All other volumes have moved. Add a replica \
              (`blkrepl volume add-replica`) or undrain another node, and repeat the command"
-        )
-        .into());
+        )));
     }
     let forced = services::forced_on(&state, name);
     let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}");

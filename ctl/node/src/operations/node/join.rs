@@ -99,9 +99,10 @@ async fn invitation_key(
 fn invited(ops: &Operations, name: &str, secret: u128, key: u128, valid_s: u64) -> Result<Invited, Refusal> {
     let state = ops.state();
     let invited = state.invitations.iter().find(|(_, invitation)| invitation.key == key);
-    let (&id, invitation) =
-        invited.ok_or_else(|| format!("another operator has just invited {name}; use their token"))?;
-    let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
+    let (&id, invitation) = invited.ok_or_else(|| {
+        Refusal::failed(format!("another operator has just invited {name}; use their token"))
+    })?;
+    let cluster = state.cluster.ok_or_else(|| Refusal::failed("the cluster is not formed yet"))?;
     let can_admit = |contact: &&NodeRecord| contact.id != id && !state.only_votes(contact.id);
     let mut contacts: Vec<&NodeRecord> = state.nodes.values().filter(can_admit).collect();
     // List this node first, because it is known to be up.

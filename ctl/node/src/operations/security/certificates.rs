@@ -32,10 +32,12 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
         return Err(Refusal::invalid("a certificate is valid for one second to 100 years"));
     }
     let state = secured(ops).await?;
-    let security = state.security.as_ref().ok_or("the cluster is not formed yet")?;
-    let held = ops.trust.held().ok_or("this node lacks the authority")?;
+    let security = state.security.as_ref().ok_or_else(|| Refusal::failed("the cluster is not formed yet"))?;
+    let held = ops.trust.held().ok_or_else(|| Refusal::failed("this node lacks the authority"))?;
     let authority = held.authority(security.next.unwrap_or(security.authority));
-    let authority = authority.ok_or("this node lacks the new authority; repeat `blkrepl secure --rotate`")?;
+    let authority = authority.ok_or_else(|| {
+        Refusal::failed("this node lacks the new authority; repeat `blkrepl secure --rotate`")
+    })?;
     let ids = volumes.iter().map(|(volume, access)| Ok((find_volume(&state, volume)?.id, *access)));
     let volumes: BTreeMap<_, _> = ids.collect::<Result<_, Refusal>>()?;
     role.map_or(Ok(()), |_| check_level(&state, Level::FLEET, "give a client a role"))?;

@@ -48,7 +48,7 @@ impl Handler<calls::SnapshotChanges> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::SnapshotChanges) -> Result<u64, Refusal> {
         let asked = Command::Changes { since: call.since, until: None };
         let Answer::Changes(changes) = command(self, call.volume, asked).await? else {
-            return Err("the volume has not answered with its changes".into());
+            return Err(Refusal::failed("the volume has not answered with its changes"));
         };
         // The set of a large volume is long, and this thread renews the leases.
         let blocks = task::spawn_blocking(move || changes.runs(0).map(|run| run.count).sum::<u64>());
@@ -60,7 +60,7 @@ impl Handler<calls::SnapshotCheck> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::SnapshotCheck) -> Result<(u64, Option<u32>), Refusal> {
         match command(self, call.volume, Command::Check { id: call.id, from: call.from }).await? {
             Answer::Checked(lost, next) => Ok((lost, next)),
-            _ => Err("the volume has not answered with its check".into()),
+            _ => Err(Refusal::failed("the volume has not answered with its check")),
         }
     }
 }
@@ -158,7 +158,7 @@ async fn begin_rollback(
 pub(crate) async fn list(ops: &Operations, volume: VolumeId) -> Result<Arc<Inventory>, Refusal> {
     match command(ops, volume, Command::List).await? {
         Answer::Inventory(inventory) => Ok(inventory),
-        _ => Err("the volume has not answered with its snapshots".into()),
+        _ => Err(Refusal::failed("the volume has not answered with its snapshots")),
     }
 }
 

@@ -68,7 +68,9 @@ pub(super) fn parts(
                 None => "leave out --freeze, or start the service",
                 Some(_) => "try again when it has started or stopped",
             };
-            return Err(format!("service {name} does not run, so it cannot be frozen; {advice}").into());
+            return Err(Refusal::failed(format!(
+                "service {name} does not run, so it cannot be frozen; {advice}"
+            )));
         };
         if parts.iter().all(|part| part.service != *name) {
             let prepare =
@@ -153,11 +155,17 @@ impl Handler<calls::Freeze> for Operations {
         let mut stream = if is_first {
             connect(&Exchange::of(&self.config)).await?
         } else {
-            self.freezes.0.lock().await.remove(&id).ok_or("its node has restarted")?
+            self.freezes
+                .0
+                .lock()
+                .await
+                .remove(&id)
+                .ok_or_else(|| Refusal::failed("its node has restarted"))?
         };
         let answer = timeout(STEP_TIMEOUT, ask(&mut stream, &step)).await;
-        let answer =
-            answer.map_err(|_| "its supervisor does not answer")?.map_err(|_| "its supervisor has ended")?;
+        let answer = answer
+            .map_err(|_| Refusal::failed("its supervisor does not answer"))?
+            .map_err(|_| Refusal::failed("its supervisor has ended"))?;
         if answer.failure.is_none() && step != FreezeStep::Thaw {
             self.freezes.0.lock().await.insert(id, stream);
             if is_first {
@@ -175,7 +183,7 @@ impl Handler<calls::Freeze> for Operations {
 async fn connect(exchange: &Exchange) -> Result<BufReader<UnixStream>, Refusal> {
     let connected = UnixStream::connect(exchange.freeze_socket()).await;
     connected.map(BufReader::new).map_err(|_| match holder(exchange.dir(), LOCK_FILE) {
-        None => "its supervisor does not run; see `blkrepl service list`".into(),
+        None => Refusal::failed("its supervisor does not run; see `blkrepl service list`"),
         Some(_) => RefusalKind::Unsupported.with(
             "its supervisor is of an earlier release, which cannot freeze. A new one starts once no service runs on \
              that node: drain and undrain the node",

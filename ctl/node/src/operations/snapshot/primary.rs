@@ -72,7 +72,9 @@ async fn call_once<C: Call>(cluster: &Cluster, volume: VolumeId, call: C) -> Res
         )));
     }
     let primary = record.primary.ok_or_else(|| {
-        format!("volume {name} has no primary, which would know its snapshots; see `blkrepl promote {name}`")
+        Refusal::failed(format!(
+            "volume {name} has no primary, which would know its snapshots; see `blkrepl promote {name}`"
+        ))
     })?;
     // A frozen primary never answers, so stop waiting for it once it has a successor.
     let answer = tokio::select! {

@@ -33,11 +33,10 @@ pub(super) async fn keep_recovery(
     request: &SnapshotCreate,
 ) -> Result<Done, Refusal> {
     if request.bookmark || !matches!(request.origin, Origin::Manual | Origin::Schedule) {
-        return Err(format!(
+        return Err(Refusal::failed(format!(
             "this site is the standby of mirror {name}, which takes only plain snapshots; make backups and bookmarks \
              at the source, or of a copy from `blkrepl mirror test {name}`"
-        )
-        .into());
+        )));
     }
     let label = format!("{}@{}", request.volumes.join(","), request.name);
     let mut refusal = Refusal::failed("no attempt was made");

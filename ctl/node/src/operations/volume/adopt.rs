@@ -226,7 +226,7 @@ impl AdoptionPlan<'_> {
         for (&id, findings) in found {
             let name = self.name(id);
             if let Some(refusal) = &findings.refusal {
-                reasons.push(format!("{name}: {refusal}").into());
+                reasons.push(Refusal::failed(format!("{name}: {refusal}")));
                 continue;
             }
             let peer = if id == self.first { None } else { findings.drbd.as_ref() };
@@ -326,7 +326,9 @@ impl AdoptionPlan<'_> {
         let ours = ours?;
         let theirs = theirs?;
         if ours.len() != theirs.len() {
-            return Err("two nodes hash different pieces; install one release on all of them".into());
+            return Err(Refusal::failed(
+                "two nodes hash different pieces; install one release on all of them",
+            ));
         }
         let pieces = (0..).map(|n| from + n * piece).zip(ours.iter().zip(&theirs));
         Ok(pieces.filter(|(_, (ours, theirs))| ours != theirs).map(|(at, _)| at).collect())

@@ -82,6 +82,6 @@ impl Handler<calls::Dismiss> for Operations {
         if self.attachments.dismiss(volume, &client) {
             return Ok(());
         }
-        Err(format!("{client} is not connected to {}", self.config.name).into())
+        Err(Refusal::failed(format!("{client} is not connected to {}", self.config.name)))
     }
 }

@@ -343,7 +343,7 @@ pub(crate) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
         nodes = state.nodes.values().filter(|n| n.kind == NodeKind::Data).map(|n| n.id).collect();
         nodes.sort_by_key(|node| !state.does_full_part(*node));
     }
-    let first = *nodes.first().ok_or("there is no data node")?;
+    let first = *nodes.first().ok_or_else(|| Refusal::failed("there is no data node"))?;
     nodes.sort_unstable();
     if let Some(twice) = nodes.windows(2).find(|pair| pair[0] == pair[1]) {
         let name = state.node_label(twice[0]);
@@ -408,7 +408,7 @@ impl DiskSurvey<'_> {
             let named = self.overwrite.contains(&node);
             match asked {
                 Examination::Found(Inspection { refusal: Some(refusal), .. }) => {
-                    reasons.push(format!("{name}: {refusal}").into());
+                    reasons.push(Refusal::failed(format!("{name}: {refusal}")));
                 }
                 Examination::Found(Inspection { drbd: Some(_), device: Some(disk), .. })
                     if node == self.first =>
@@ -569,7 +569,7 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
 async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusal> {
     let me = ops.cluster.me();
     let state = ops.state();
-    let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
+    let cluster = state.cluster.ok_or_else(|| Refusal::failed("the cluster is not formed yet"))?;
     let neighbours = ops.volumes.neighbours(new.file_stem());
     let os_boot = ops.volumes.os_boot;
     let here = Arc::clone(ops);
@@ -589,11 +589,15 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
         })
     };
     match asked.sites.get(&me.node) {
-        None => task::spawn_blocking(make).await.map_err(|e| format!("making the files panicked: {e}"))??,
+        None => task::spawn_blocking(make)
+            .await
+            .map_err(|e| Refusal::failed(format!("making the files panicked: {e}")))??,
         Some(site) => {
             pools::catch_up(&ops.cluster, asked.known).await?;
             if site.is_lvm() && ops.volumes.zero_first(&asked)?.is_some() {
-                return Err("it has restarted since it zeroed the logical volume; repeat the command".into());
+                return Err(Refusal::failed(
+                    "it has restarted since it zeroed the logical volume; repeat the command",
+                ));
             }
             let step = move |_, provided| match provided {
                 Provided::Unwritten => {
@@ -610,14 +614,14 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
 /// Removes the files that [`prepare`] created.
 async fn discard(ops: &Arc<Operations>, new: NewVolume) -> Result<(), Refusal> {
     if ops.state().volumes.contains_key(&new.id) {
-        return Err("the volume was created after all; its files stay".into());
+        return Err(Refusal::failed("the volume was created after all; its files stay"));
     }
     ops.volumes.creations.undo(new.id);
     let place = new.place(&ops.config);
     let me = ops.config.id;
     let home = new.file_stem().to_owned();
     let removed = task::spawn_blocking(move || files::remove_first(&place, &new, me));
-    let removed = removed.await.map_err(|e| format!("removing the files panicked: {e}"))?;
+    let removed = removed.await.map_err(|e| Refusal::failed(format!("removing the files panicked: {e}")))?;
     // Another volume may have been created under this name meanwhile, and have failed to open because of these files.
     ops.volumes.open_again(&home, Opening::AsFound).await;
     Ok(removed?)

@@ -87,6 +87,6 @@ async fn is_enforced(cluster: &Cluster, volume: VolumeId, index: LogIndex) -> bo
 impl Handler<calls::Fence> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Fence) -> Result<(), Refusal> {
         let is_done = fence(&self.attachments, call.volume, call.index, FENCE_TIMEOUT).await;
-        is_done.then_some(()).ok_or_else(|| "the connections are not closed yet".into())
+        is_done.then_some(()).ok_or_else(|| Refusal::failed("the connections are not closed yet"))
     }
 }

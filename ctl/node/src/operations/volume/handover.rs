@@ -45,7 +45,7 @@ pub(crate) async fn move_to(ops: &Arc<Operations>, name: &str, to: &str) -> Resu
     let record = find_volume(&state, name)?;
     let Some(primary) = record.primary else {
         let text = format!("volume {name} has no primary (demoted): use `blkrepl promote {name}` on a node");
-        return Err(text.into());
+        return Err(Refusal::failed(text));
     };
     let mut done = do_move(ops, record, primary, to).await?;
     let returns = record.follows_writer && state.node_of_writer(record).is_some_and(|node| node != to);
@@ -136,8 +136,9 @@ async fn carry_out(
 }
 
 fn overtaken(name: &str, what: &str) -> Refusal {
-    format!("another change of the primary of {name} came before {what}; see `blkrepl status`, and repeat the command")
-        .into()
+    Refusal::failed(format!(
+        "another change of the primary of {name} came before {what}; see `blkrepl status`, and repeat the command"
+    ))
 }
 
 /// Asks the primary of a volume to begin a change.
@@ -186,7 +187,10 @@ enum RoleChange {
 
 async fn begin(ops: &Operations, volume: VolumeId, change: RoleChange) -> Result<(), Refusal> {
     let name = &ops.config.name;
-    let handle = ops.volumes.handle(volume).ok_or_else(|| format!("the volume does not run on {name}"))?;
+    let handle = ops
+        .volumes
+        .handle(volume)
+        .ok_or_else(|| Refusal::failed(format!("the volume does not run on {name}")))?;
     if !matches!(change, RoleChange::Removal(_)) {
         end_left_of(&ops.attachments, volume).await;
     }
@@ -200,5 +204,5 @@ async fn begin(ops: &Operations, volume: VolumeId, change: RoleChange) -> Result
         RoleChange::Demotion => handle.begin_demote(reply),
         RoleChange::Removal(from) => handle.begin_removal(from, reply),
     }
-    Ok(begun.await.map_err(|_| format!("the volume's thread on {name} has ended"))??)
+    Ok(begun.await.map_err(|_| Refusal::failed(format!("the volume's thread on {name} has ended")))??)
 }

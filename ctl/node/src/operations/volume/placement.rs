@@ -105,14 +105,15 @@ impl Measured {
         let label = state.node_label(node);
         let site = site?;
         if !state.does_full_part(node) {
-            return Err(format!("{label} is drained or leaving").into());
+            return Err(Refusal::failed(format!("{label} is drained or leaving")));
         }
         let pool = site.as_ref().and_then(Site::pool);
         let storage =
             self.storage.get(&node).into_iter().flatten().find(|storage| storage.pool.as_deref() == pool);
-        let storage = storage.ok_or_else(|| format!("{label} does not answer"))?;
-        let room =
-            storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
+        let storage = storage.ok_or_else(|| Refusal::failed(format!("{label} does not answer")))?;
+        let room = storage.room.ok_or_else(|| {
+            Refusal::failed(format!("{label}: {}", storage.error.clone().unwrap_or_default()))
+        })?;
         if room.free_bytes < needed {
             // No figures: a reason that changes would be recorded again at each try.
             return Err(

@@ -80,7 +80,9 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &Promote) -> Result<
 /// incarnation that the in-sync set names [R6].
 fn eligible(ops: &Operations, record: &VolumeRecord) -> Result<(), Refusal> {
     let handle = ops.volumes.handle(record.id).ok_or_else(|| {
-        ops.volumes.failure(record.id).unwrap_or_else(|| format!("the replica here {NOT_OPEN}"))
+        Refusal::failed(
+            ops.volumes.failure(record.id).unwrap_or_else(|| format!("the replica here {NOT_OPEN}")),
+        )
     })?;
     if !ways::continues(record, ops.config.id, &handle.status().report) {
         return Err(RefusalKind::NotInSync.with(format!(
@@ -146,10 +148,10 @@ async fn force_promote(
         ops.volumes.open_again(record.file_stem(), Opening::Claimed).await;
     }
     let handle = ops.volumes.handle(record.id).ok_or_else(|| {
-        format!(
+        Refusal::failed(format!(
             "the replica of {name} on {my_name} does not run, so even --force cannot promote it: {}",
             ops.volumes.failure(record.id).unwrap_or_else(|| format!("it {NOT_OPEN}"))
-        )
+        ))
     })?;
     let (reply, judged) = tokio::sync::oneshot::channel();
     handle.begin_force(discard_inconsistent, move |result| {
@@ -157,9 +159,11 @@ async fn force_promote(
         let _late = reply.send(result);
     });
     let ended = || format!("the volume's thread on {my_name} has ended");
-    let report = judged.await.map_err(|_| ended())?;
+    let report = judged.await.map_err(|_| Refusal::failed(ended()))?;
     let report = report.map_err(|why| {
-        format!("{name} on {my_name} cannot be promoted: {why}. --force would discard {loss}")
+        Refusal::failed(format!(
+            "{name} on {my_name} cannot be promoted: {why}. --force would discard {loss}"
+        ))
     })?;
     let op = ClusterOp::ForcePromote {
         volume: record.id,

@@ -86,7 +86,7 @@ async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
     let begun = Instant::now();
     loop {
         let state = cluster.state();
-        let record = state.volumes.get(&id).ok_or("the volume is gone")?;
+        let record = state.volumes.get(&id).ok_or_else(|| Refusal::failed("the volume is gone"))?;
         let asked = match record.primary {
             Some(primary) => vec![primary.node],
             None => record.replicas.iter().map(|replica| replica.node).collect(),
@@ -198,7 +198,7 @@ async fn finish(cluster: &Cluster, state: &ClusterState, name: &str) -> Result<D
     if remains.is_empty() {
         return Err(find_volume(state, name)
             .err()
-            .unwrap_or_else(|| "the volume was created just now".into()));
+            .unwrap_or_else(|| Refusal::failed("the volume was created just now")));
     }
     let agreed = agreed(&remains);
     if agreed.as_ref().is_none_or(|agreed| agreed.is_done)
@@ -216,11 +216,11 @@ async fn finish(cluster: &Cluster, state: &ClusterState, name: &str) -> Result<D
     }
     let Agreed { volume: id, nodes, .. } = agreed.ok_or_else(|| {
         let away = Refusal::of_all(&away).map_or_else(String::new, |why| format!(" ({why})"));
-        format!(
+        Refusal::failed(format!(
             "volume {name} is deleted, and not all of its nodes know that it was to go back to DRBD{away}. Repeat the \
              command when all nodes answer. If one never will, make new metadata on each disk: `drbdadm create-md \
              RESOURCE`"
-        )
+        ))
     })?;
     let returns = give_back(cluster, state, name, id, nodes.into_iter()).await?;
     Ok(Done::of_cluster(told(state, name, &returns, None)))

@@ -116,11 +116,11 @@ pub(crate) async fn add_on(
     let volume = view.volumes.iter().find(|v| v.name == *name);
     if let Some(note) = volume.and_then(|v| v.note.as_ref()) {
         let text = format!("volume {name} cannot be copied to {on_name} while no node serves it: {note}");
-        return Err(text.into());
+        return Err(Refusal::failed(text));
     }
     let replica = volume.and_then(|v| v.replicas.iter().find(|r| r.node == on_name));
     if let Some(failure) = replica.and_then(|r| r.failure.as_ref()) {
-        return Err(format!("the replica of {name} on {on_name} cannot be used: {failure}").into());
+        return Err(Refusal::failed(format!("the replica of {name} on {on_name} cannot be used: {failure}")));
     }
     let how_far = replica.map_or_else(String::new, |replica| how_far(&view, replica));
     Ok(done(&ops.cluster, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
@@ -209,7 +209,7 @@ pub(crate) async fn pass_on(
         if lost && successor(state, record, old).is_none() {
             text += &format!(". {}", after_loss(state, record, old));
         }
-        held.push((record, text.into()));
+        held.push((record, Refusal::failed(text)));
     }
     none_held_up(held).map(|()| None)
 }
@@ -314,7 +314,7 @@ pub(crate) async fn examine(
     let findings = cluster.call(on, call, create::examine_timeout(&new)).await?;
     create::settle_site(&mut new, state, on, wish, &findings)?;
     match findings {
-        Inspection { refusal: Some(refusal), .. } => Err(format!("{on_name}: {refusal}").into()),
+        Inspection { refusal: Some(refusal), .. } => Err(Refusal::failed(format!("{on_name}: {refusal}"))),
         Inspection { content: Some(content), .. } if !overwrite => {
             let site = match new.sites.get(&on) {
                 Some(Site::Disk(path)) => format!(" --disk {on_name}:{path}"),
@@ -331,22 +331,20 @@ pub(crate) async fn examine(
                 && let Some((other, _)) =
                     stored::of_members(cluster, record).await.iter().find(|(_, s)| s.on_device)
             {
-                return Err(format!(
+                return Err(Refusal::failed(format!(
                     "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Give that \
                      node a pool (`blkrepl pool add`), or name a disk with --disk {on_name}:PATH, or as `data` under \
                      [volume.{}] in its node.toml; or add --as-file",
                     state.node_label(*other),
                     record.file_stem()
-                )
-                .into());
+                )));
             }
             if is_unnamed && !as_file && leaves_pool {
                 let or = if placing.instead_of.is_some() { "" } else { ", or add --as-file" };
-                return Err(format!(
+                return Err(Refusal::failed(format!(
                     "volume {name} is in a pool, but would be a file in the directory of {on_name}. Give that node a \
                      pool (`blkrepl pool add`){or}"
-                )
-                .into());
+                )));
             }
             let site = new.sites.remove(&on);
             if site.is_some() || is_unnamed {
@@ -426,11 +424,10 @@ pub(crate) async fn remove_from(
     } else {
         // If the volume is not served, its members may be gone, and this copy may be the last one.
         if !is_served(&ops.cluster, id, primary).await {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "volume {name} is not served at the moment, so the copy on {on_name} may be the last one. Repeat the \
                  command when `blkrepl status` shows the volume as serving"
-            )
-            .into());
+            )));
         }
         let op = ClusterOp::RemoveReplica { volume: id, expected_epoch: record.epoch, node: on };
         if is_overtaken(&ops.cluster, op).await? {
@@ -466,7 +463,7 @@ pub(crate) fn check_removable(
     let Some(primary) = record.primary else {
         let text =
             format!("volume {name} is demoted, and only a primary can remove a replica; promote it first");
-        return Err(text.into());
+        return Err(Refusal::failed(text));
     };
     Ok((primary, successor))
 }
@@ -585,7 +582,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
                 }
             }
             Err(CallError::Refused(why) | CallError::Unknown(why)) => {
-                return Err(format!("the primary does not say who uses {name}: {why}").into());
+                return Err(Refusal::failed(format!("the primary does not say who uses {name}: {why}")));
             }
             Err(CallError::Unanswered(refusal))
                 if lost && is_last && refusal.kind == RefusalKind::Unreachable => {}

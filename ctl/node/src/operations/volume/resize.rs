@@ -229,7 +229,7 @@ impl<'a> Answers<'a> {
         if reasons.is_empty() {
             return Ok(());
         }
-        Err(format!("{}. Volume {} keeps its size", reasons.join("; "), self.record.name).into())
+        Err(Refusal::failed(format!("{}. Volume {} keeps its size", reasons.join("; "), self.record.name)))
     }
 
     fn growths(&self) -> impl Iterator<Item = (NodeId, &Growing, &Growth)> {
@@ -284,9 +284,11 @@ async fn grow(
     task: ResizeStep,
 ) -> Result<Growing, Refusal> {
     let state = ops.state();
-    let record =
-        state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", ops.config.name))?;
-    let to = record.geometry.of_size(size).map_err(|error| error.to_string())?;
+    let record = state
+        .volumes
+        .get(&volume)
+        .ok_or_else(|| Refusal::failed(format!("{} knows no such volume", ops.config.name)))?;
+    let to = record.geometry.of_size(size).map_err(|error| Refusal::failed(error))?;
     let me = ops.config.id;
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
@@ -295,7 +297,8 @@ async fn grow(
     let pooled = ops.volumes.sited(&state, volume).filter(|replica| replica.site.is_lvm());
     let looking =
         task::spawn_blocking(move || look(&place, pooled.as_ref(), &to, &others, &neighbours, task));
-    let looked = looking.await.map_err(|error| format!("looking at its disk panicked: {error}"))?;
+    let looked =
+        looking.await.map_err(|error| Refusal::failed(format!("looking at its disk panicked: {error}")))?;
     let handle = ops.volumes.handle(volume).filter(|handle| !handle.is_stopped());
     let mut growing = Growing { member: ops.cluster.me(), obstacle: None, warning: None, growth: None };
     match looked {
@@ -409,7 +412,7 @@ fn check_free(file: &Path, needed: u64) -> Result<(), Refusal> {
 fn check_device(device: &Path, needed: u64) -> Result<(), Refusal> {
     let shown = device.display();
     let found = File::open(device).and_then(|mut file| file.seek(SeekFrom::End(0)));
-    let found = found.map_err(|error| format!("{shown} cannot be measured: {error}"))?;
+    let found = found.map_err(|error| Refusal::failed(format!("{shown} cannot be measured: {error}")))?;
     if found >= needed {
         return Ok(());
     }
@@ -453,7 +456,7 @@ mod tests {
         let record = record();
         let refused =
             Growing { obstacle: Some(Obstacle::Room("/dev/sdb is too small".into())), ..growing(5) };
-        let why = answers(&record, Ok(refused), Err("n2 cannot be reached".into()))
+        let why = answers(&record, Ok(refused), Err(Refusal::failed("n2 cannot be reached")))
             .judge(ResizeStep::Look)
             .unwrap_err();
         assert!(
@@ -482,7 +485,7 @@ mod tests {
     fn one_that_is_away_grows_later() {
         let mut record = record();
         record.in_sync.retain(|member| member.node == NodeId(1));
-        let asked = answers(&record, Ok(growing(9)), Err("n2 did not answer".into()));
+        let asked = answers(&record, Ok(growing(9)), Err(Refusal::failed("n2 did not answer")));
         assert_eq!((asked.judge(ResizeStep::GoOn), asked.left(9)), (Ok(()), None));
         assert_eq!(asked.prepared().iter().map(|p| p.size).collect::<Vec<_>>(), [9]);
         let broken = |obstacle| Growing { obstacle: Some(obstacle), ..growing(5) };

@@ -138,9 +138,9 @@ async fn take(
     volume: &VolumeRecord,
     step: Step,
 ) -> Result<(), Refusal> {
-    let primary = volume.primary.ok_or("it is demoted")?;
+    let primary = volume.primary.ok_or_else(|| Refusal::failed("it is demoted"))?;
     if !is_served(&ops.cluster, volume.id, primary).await {
-        return Err("no node serves it".into());
+        return Err(Refusal::failed("no node serves it"));
     }
     let away = match step {
         Step::AddFor(away) => away,
@@ -174,7 +174,7 @@ async fn take(
     }
     let none =
         format!("the replica on {} is lost, and no other data node can take one", state.node_label(away));
-    Err([none].into_iter().chain(reasons).collect::<Vec<_>>().join("; ").into())
+    Err(Refusal::failed([none].into_iter().chain(reasons).collect::<Vec<_>>().join("; ")))
 }
 
 #[cfg(test)]

@@ -10,7 +10,10 @@ use crate::operations::Operations;
 impl Handler<calls::ResyncRoom> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ResyncRoom) -> Result<u32, Refusal> {
         if !self.state().nodes.contains_key(&call.source) {
-            return Err(format!("{} does not know the node {}", self.config.name, call.source).into());
+            return Err(Refusal::failed(format!(
+                "{} does not know the node {}",
+                self.config.name, call.source
+            )));
         }
         Ok(self.volumes.resyncs.room_for(call.source))
     }

@@ -227,7 +227,10 @@ async fn prepare(
         let state = ops.state();
         let record = state.volumes.get(&id).ok_or_else(gone)?;
         if store_id(before).is_some() && store_id(record) != store_id(before) {
-            return Err(format!("the snapshot space of volume {} was given up meanwhile", record.name).into());
+            return Err(Refusal::failed(format!(
+                "the snapshot space of volume {} was given up meanwhile",
+                record.name
+            )));
         }
         if size_of(record) >= enough {
             return Ok(None);
@@ -275,10 +278,9 @@ async fn tell_reserved(
     let name = &record.name;
     let size = size_of(record);
     if size == 0 {
-        return Err(format!(
+        return Err(Refusal::failed(format!(
             "the snapshot space of volume {name} was given up at once; see `blkrepl events`"
-        )
-        .into());
+        )));
     }
     let before = if old == 0 { String::new() } else { format!(" (before: {})", bytes(old)) };
     let places = Reports::gather(ops, record, nodes, SpaceStep::Look).await.places(size);

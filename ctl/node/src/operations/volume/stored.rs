@@ -33,8 +33,11 @@ impl Handler<calls::HowStored> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::HowStored) -> Result<Stored, Refusal> {
         let calls::HowStored { volume: id } = call;
         let state = self.state();
-        let paths =
-            self.volumes.place(state.volumes.get(&id).ok_or("there is no such volume")?).paths().clone();
+        let paths = self
+            .volumes
+            .place(state.volumes.get(&id).ok_or_else(|| Refusal::failed("there is no such volume"))?)
+            .paths()
+            .clone();
         let look = move || {
             let on_device = is_block_device(&paths.data);
             // A block device has no useful modification time. Use that of the metadata file, which is written at the
@@ -43,7 +46,7 @@ impl Handler<calls::HowStored> for Operations {
             let time = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             std::io::Result::Ok(Stored { on_device, written: (!holds_nothing(&paths.data)).then_some(time) })
         };
-        let looked = task::spawn_blocking(look).await.map_err(|error| error.to_string())?;
-        Ok(looked.map_err(|error| error.to_string())?)
+        let looked = task::spawn_blocking(look).await.map_err(Refusal::failed)?;
+        looked.map_err(Refusal::failed)
     }
 }

@@ -92,7 +92,9 @@ pub(crate) async fn show(cluster: &Arc<Cluster>, name: &str) -> Result<VerifyVie
     let answers = call_replicas(cluster, volume, calls::VerifyShow { volume: volume.id }).await;
     if answers.values().all(Result::is_err) {
         let refusals: Vec<Refusal> = answers.into_values().filter_map(Result::err).collect();
-        return Err(Refusal::of_all(&refusals).unwrap_or_else(|| "the volume has no replica".into()));
+        return Err(
+            Refusal::of_all(&refusals).unwrap_or_else(|| Refusal::failed("the volume has no replica"))
+        );
     }
     let is_primary = |id: NodeId| volume.primary.is_some_and(|primary| primary.node == id);
     let records = answers.into_iter().filter_map(|(id, answer)| Some((answer.ok()??, is_primary(id))));
@@ -121,8 +123,11 @@ fn shape(volume: &VolumeRecord) -> VolumeLayout {
 
 fn primary_of(volume: &VolumeRecord) -> Result<NodeId, Refusal> {
     let name = &volume.name;
-    let none =
-        || format!("volume {name} has no primary (demoted): use `blkrepl promote {name}` on a node").into();
+    let none = || {
+        Refusal::failed(format!(
+            "volume {name} has no primary (demoted): use `blkrepl promote {name}` on a node"
+        ))
+    };
     volume.primary.map(|primary| primary.node).ok_or_else(none)
 }
 
@@ -224,7 +229,7 @@ impl Handler<calls::VerifyAllocation> for Operations {
         let path = self.volumes.place(volume).paths().data.clone();
         let geometry = volume.geometry;
         let found = task::spawn_blocking(move || Allocation::of(&path, geometry, call.from)).await;
-        Ok(found.map_err(|error| error.to_string())?)
+        found.map_err(Refusal::failed)
     }
 }
 
@@ -234,19 +239,22 @@ fn replica_here<'a>(
     id: VolumeId,
 ) -> Result<&'a VolumeRecord, Refusal> {
     let volume = state.volumes.get(&id).filter(|volume| volume.replica(cluster.config.id).is_some());
-    volume.ok_or_else(|| format!("{} holds no replica of the volume", cluster.config.name).into())
+    volume.ok_or_else(|| Refusal::failed(format!("{} holds no replica of the volume", cluster.config.name)))
 }
 
 /// Takes the lock on the volume's verification record, and fails unless this node is primary. Also returns the volume's
 /// current record in the cluster state.
 async fn take_turn(ops: &Operations, id: VolumeId) -> Result<(OwnedMutexGuard<()>, VolumeRecord), Refusal> {
     let turn = tokio::time::timeout(TURN_TIMEOUT, ops.verifications.turn(id).lock_owned()).await;
-    let turn = turn.map_err(|_| "a disk does not answer the verification under way; see `blkrepl status`")?;
+    let turn = turn.map_err(|_| {
+        Refusal::failed("a disk does not answer the verification under way; see `blkrepl status`")
+    })?;
     let is_primary = |volume: &VolumeRecord| volume.primary == Some(ops.cluster.me());
     // The calling node may have learned of a move before this node.
     ops.cluster.wait_for(id, RECORD_TIMEOUT, is_primary).await;
     let volume = ops.state().volumes.get(&id).filter(|volume| is_primary(volume)).cloned();
-    let volume = volume.ok_or_else(|| format!("{} is not primary any more; try again", ops.config.name))?;
+    let volume = volume
+        .ok_or_else(|| Refusal::failed(format!("{} is not primary any more; try again", ops.config.name)))?;
     Ok((turn, volume))
 }
 

@@ -207,18 +207,20 @@ impl Case {
         let state = &self.scene.state;
         if volume.replica(node).is_none() {
             let is_witness = state.nodes.get(&node).is_some_and(|node| node.kind == NodeKind::Witness);
-            return Err(if is_witness { "is a witness" } else { "holds no replica" }.into());
+            return Err(Refusal::failed(if is_witness { "is a witness" } else { "holds no replica" }));
         }
         if volume.primary.is_some() && volume.primary == self.run(node) {
-            return Err("is primary".into());
+            return Err(Refusal::failed("is primary"));
         }
-        scene.may_take_over(volume, node).map_err(|why| format!("{why}{}", self.progress(volume, node)))?;
+        scene
+            .may_take_over(volume, node)
+            .map_err(|why| Refusal::failed(format!("{why}{}", self.progress(volume, node))))?;
         let fit = "is in sync and healthy";
         let Some(primary) = volume.primary else {
-            return Err(format!("{fit}, but nothing takes over a demoted volume by itself").into());
+            return Err(Refusal::failed(format!("{fit}, but nothing takes over a demoted volume by itself")));
         };
         if !self.has_quorum() {
-            return Err(format!("{fit}, but nothing is promoted without a quorum").into());
+            return Err(Refusal::failed(format!("{fit}, but nothing is promoted without a quorum")));
         }
         if self.run(primary.node) == Some(primary) && !scene.without(primary.node).has_quorum() {
             return Err(Refusal::failed(format!(

@@ -58,8 +58,8 @@ impl Handler<calls::AdoptHash> for Operations {
         self.blocking(move |ops| {
             let place = place(ops, &location);
             let data = &place.paths().data;
-            Ok(hashes::of(data, from, len, piece)
-                .map_err(|e| format!("{} cannot be read: {e}", data.display()))?)
+            hashes::of(data, from, len, piece)
+                .map_err(|e| Refusal::failed(format!("{} cannot be read: {e}", data.display())))
         })
         .await
     }
@@ -90,7 +90,7 @@ impl Handler<calls::AdoptUndo> for Operations {
         let calls::AdoptUndo { new } = call;
         self.blocking(move |ops| {
             if ops.state().volumes.contains_key(&new.id) {
-                return Err("the volume was created after all".into());
+                return Err(Refusal::failed("the volume was created after all"));
             }
             ops.volumes.creations.undo(new.id);
             let place = new.place(&ops.config);
@@ -127,7 +127,9 @@ fn take(cluster: &Cluster, place: &Place, new: &NewVolume, side: Option<&Side>) 
         return Err(RefusalKind::InUse.with(text));
     }
     let given = place.give_to(new.id);
-    given.map_err(|error| format!("cannot write to {}: {error}", cluster.config.dir.display()))?;
+    given.map_err(|error| {
+        Refusal::failed(format!("cannot write to {}: {error}", cluster.config.dir.display()))
+    })?;
     Ok(drbd::take(place.drbd(), new.id, data, left_on(cluster, data))?)
 }
 
@@ -181,7 +183,7 @@ pub(crate) fn clear_creation(ops: &Operations, home: &str, volume: VolumeId) -> 
     let place = Place::of(&ops.config, home, volume);
     drbd::undo(place.drbd(), volume)?;
     let state = ops.state();
-    let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
+    let cluster = state.cluster.ok_or_else(|| Refusal::failed("the cluster is not formed yet"))?;
     let removed = orphan_files::remove(&place, cluster, ops.config.id, &state);
     removed.map_err(Refusal::failed)?;
     place.take_from(volume).map_err(Refusal::failed)

@@ -44,7 +44,7 @@ impl Handler<calls::ReleaseReturn> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReleaseReturn) -> Result<bool, Refusal> {
         let calls::ReleaseReturn { name, volume, known } = call;
         if !is_gone(&self.cluster, volume, known).await {
-            return Err("the volume is still there".into());
+            return Err(Refusal::failed("the volume is still there"));
         }
         self.blocking(move |ops| take_leave(ops, &name, volume)).await
     }
@@ -58,9 +58,13 @@ async fn is_gone(cluster: &Cluster, volume: VolumeId, known: LogIndex) -> bool {
 /// Checks that a replica can go back to DRBD. With `parting`, also records that it will.
 async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Parting>) -> Result<(), Refusal> {
     let state = ops.state();
-    let record = state.volumes.get(&volume).ok_or("the volume is gone")?;
+    let record = state.volumes.get(&volume).ok_or_else(|| Refusal::failed("the volume is gone"))?;
     let handle = ops.volumes.handle(volume).ok_or_else(|| {
-        ops.volumes.failure(volume).unwrap_or_else(|| "its replica is not open yet; try again".to_string())
+        Refusal::failed(
+            ops.volumes
+                .failure(volume)
+                .unwrap_or_else(|| "its replica is not open yet; try again".to_string()),
+        )
     })?;
     let status = handle.status();
     let report = status.report;
@@ -125,14 +129,15 @@ fn remains(cluster: &Cluster, name: &str) -> Result<Option<Remains>, Refusal> {
 /// earlier metadata was restored.
 fn take_leave(ops: &Operations, name: &str, volume: VolumeId) -> Result<bool, Refusal> {
     let place = Place::of(&ops.config, name, volume);
-    let record = place.drbd().of(volume)?.ok_or("this node has no record of the volume")?;
+    let record =
+        place.drbd().of(volume)?.ok_or_else(|| Refusal::failed("this node has no record of the volume"))?;
     let parting = match record.stage {
         DiskOwner::Taken => {
             ops.volumes.creations.check_over(volume)?;
             clear_creation(ops, name, volume)?;
             return Ok(true);
         }
-        DiskOwner::InUse => return Err("its disk was not released to DRBD".into()),
+        DiskOwner::InUse => return Err(Refusal::failed("its disk was not released to DRBD")),
         DiskOwner::Returned(_) => {
             // An earlier call may have been interrupted before it removed the files.
             if files::is_of(&place, volume) {
@@ -144,12 +149,12 @@ fn take_leave(ops: &Operations, name: &str, volume: VolumeId) -> Result<bool, Re
     };
     let found = blkrepl_storage::superblock_of(place.paths()).ok().filter(|found| found.volume == volume);
     let found = found.ok_or_else(|| {
-        format!(
+        Refusal::failed(format!(
             "{} is no longer the replica's metadata, which says what disk it has. Make new metadata for DRBD with \
              `drbdadm create-md RESOURCE`, then remove {}",
             place.paths().meta.display(),
             place.drbd().path().display()
-        )
+        ))
     })?;
     let expected = Expected {
         cluster: None,
@@ -164,7 +169,7 @@ fn take_leave(ops: &Operations, name: &str, volume: VolumeId) -> Result<bool, Re
     let open = open.map_err(Refusal::failed)?;
     let data = open.files.data_path();
     if open.identity_changed {
-        return Err(format!("{} is not the replica's disk", data.display()).into());
+        return Err(Refusal::failed(format!("{} is not the replica's disk", data.display())));
     }
     let returns = drbd::give_back(place.drbd(), volume, &parting, data, found.geometry.size())?;
     files::remove_all_but_data(&place)?;

@@ -83,8 +83,10 @@ impl Handler<calls::Reserve> for Operations {
         pools::catch_up(&self.cluster, Some(known)).await?;
         settle(self, volume).await;
         let state = self.state();
-        let record =
-            state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", self.config.name))?;
+        let record = state
+            .volumes
+            .get(&volume)
+            .ok_or_else(|| Refusal::failed(format!("{} knows no such volume", self.config.name)))?;
         let committed = record.geometry.store();
         let pending = self.preparations.get(volume);
         let handle = self.volumes.handle(volume).filter(|handle| !handle.is_stopped());

@@ -74,7 +74,7 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
 
 impl Handler<calls::VerifyAccept> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyAccept) -> Result<Vec<BadRange>, Refusal> {
-        let gone = || format!("the volume does not run on {}", self.config.name);
+        let gone = || Refusal::failed(format!("the volume does not run on {}", self.config.name));
         let until = Instant::now() + ACCEPT_TIMEOUT;
         let blocks = loop {
             let (reply, begun) = tokio::sync::oneshot::channel();
@@ -94,10 +94,9 @@ impl Handler<calls::VerifyAccept> for Operations {
                 return Ok(blocks.into_iter().map(BadRange::from).collect());
             }
             if Instant::now() >= until {
-                return Err(
-                    "some blocks are still bad; `blkrepl events` names those that were accepted. Try again"
-                        .into(),
-                );
+                return Err(Refusal::failed(
+                    "some blocks are still bad; `blkrepl events` names those that were accepted. Try again",
+                ));
             }
         }
     }

@@ -155,7 +155,7 @@ impl Driver {
             publish(&ops, &volume).await;
             self.saved = Instant::now();
         }
-        interrupted.map_or(Ok(()), |why| Err(why.into()))
+        interrupted.map_or(Ok(()), |why| Err(Refusal::failed(why)))
     }
 
     /// The next blocks to read, and the block at which they end. Blocks of the volume that are holes in every copy
@@ -188,7 +188,7 @@ impl Driver {
         let ops = &self.ops;
         let (ranges, until) = self.next_blocks(volume, run).await;
         let last = ranges.last().map_or(0, BlockRange::end);
-        let gone = || format!("the volume does not run on {}", ops.config.name);
+        let gone = || Refusal::failed(format!("the volume does not run on {}", ops.config.name));
         let (reply, mut ended) = tokio::sync::oneshot::channel();
         let mode = match run.repair_from {
             None => VerifyMode::Look,
