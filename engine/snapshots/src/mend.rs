@@ -4,6 +4,7 @@
 //! reads the store in the ordinary way. That read may still fail, and only then does the copier wait for a replica.
 
 use blkrepl_core::replica::{Holder, StoreHold};
+use blkrepl_core::types::NodeId;
 use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::Catalog;
@@ -50,6 +51,14 @@ fn take_pages(bytes: &mut [u8], other: &[u8], block: u32, store: u64) {
             *own = *other;
         }
     }
+}
+
+/// The positions of the pages in `bytes`, which are this block of the table, that are intact and not blank.
+fn written_pages(bytes: &[u8], block: u32, store: u64) -> impl Iterator<Item = usize> {
+    let pages = (block * BLOCK_PAGES..).zip(bytes.as_chunks::<PAGE_LEN>().0).enumerate();
+    pages
+        .filter(move |(_, (page, bytes))| !is_zero(*bytes) && is_intact(bytes, *page, store))
+        .map(|(at, _)| at)
 }
 
 /// The first block of the table, and the number of its blocks, for each section of a store with so many slots.
@@ -124,7 +133,9 @@ impl Shared {
             for node in &others.nodes {
                 let theirs = self.read_copies(Some(Holder::Other(*node))).await;
                 has_read_failed |= theirs.has_read_failed;
-                if let Some(catalog) = theirs.newest() {
+                if let Some(catalog) = theirs.newest()
+                    && !self.is_made_later(own, *node, catalog).await
+                {
                     self.with(|state| state.catalog = catalog.clone());
                     for copy in [0, 1] {
                         self.write_catalog(catalog, copy).await;
@@ -136,6 +147,37 @@ impl Shared {
                 return copies;
             }
         }
+    }
+
+    /// True if this replica has lost the store that `catalog` of `node` describes, and has made a blank one since. With
+    /// that catalog, the snapshots would seem to share all their chunks with the live volume.
+    ///
+    /// A page that was written once is never blank again, and the lowest slots are used first.
+    async fn is_made_later(&self, own: Option<Holder>, node: NodeId, catalog: &Catalog) -> bool {
+        let layout = Layout { chunk: catalog.chunk.into(), ..self.with(|state| state.layout) };
+        let store = layout.store.id;
+        for (first, count) in sections(layout.slots()) {
+            let theirs =
+                self.read_copy(Some(Holder::Other(node)), layout.table_block(first), count * BLOCK).await;
+            for (block, theirs) in (first..).zip(theirs.unwrap_or_default().chunks(BLOCK as usize)) {
+                if written_pages(theirs, block, store).next().is_none() {
+                    continue;
+                }
+                let Some(ours) = self.read_copy(own, layout.table_block(block), BLOCK).await else {
+                    continue;
+                };
+                if written_pages(&ours, block, store).next().is_some() {
+                    return false;
+                }
+                let pages = ours.as_chunks::<PAGE_LEN>().0;
+                if written_pages(theirs, block, store)
+                    .any(|at| pages.get(at).is_some_and(|page| is_zero(page)))
+                {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Replaces the damaged pages in `bytes`, which are a block of the table as `own` has it, as far as that is

@@ -107,6 +107,30 @@ fn p14_the_blank_store_of_another_replica_mends_nothing() {
 }
 
 #[test]
+fn p14_a_blank_store_does_not_take_the_catalog_of_another_replica() {
+    for is_unreadable in [false, true] {
+        let mut rig = with_members();
+        let second_copy = Layout::catalog(1) / BLOCK;
+        rig.disk.blocks.retain(|block, _| *block < Layout::catalog(0) / BLOCK);
+        if is_unreadable {
+            rig.disk.bad.extend([second_copy]);
+        } else {
+            rig.disk.blocks.insert(second_copy, vec![vec![1]]);
+        }
+        rig.fail_over(|_| false);
+        rig.run();
+        rig.wait(AWAY_TIMEOUT);
+        rig.run();
+        // The rig refuses to write a bad block, too.
+        rig.disk.bad.clear();
+        rig.wait(SECOND);
+        rig.run();
+        assert!(rig.inventory().points.is_empty(), "snapshot 1 would have the newer block");
+        assert!(matches!(rig.notices[..], [Notice::Damaged(_)]), "{:?}", rig.notices);
+    }
+}
+
+#[test]
 fn p14_one_flipped_bit_in_the_table_needs_no_other_replica() {
     for (block, at) in [(table(), 1), (table(), 5), (table(), 40), (table(), 4095), (table() + 1, 700)] {
         let mut rig = with_members();
