@@ -31,6 +31,7 @@
 //! summary                   many volumes as a short text
 //! overview/                 a status at a glance, for `status --watch` and the web page
 //! checksums                 what the checksums of a replica cover and have found
+//! keywords                  words that mean the same in every flag
 //! severity                  the scale on which events and states are rated
 //! size, time, when, table   sizes, durations, dates and tables as people write and read them
 //! fixture                   sample clusters for tests
@@ -59,6 +60,7 @@ pub mod history;
 pub mod hosts;
 pub mod intent;
 pub mod issued;
+pub mod keywords;
 pub mod labels;
 pub mod mirrors;
 pub mod notify;

@@ -6,9 +6,11 @@ use blkrepl_cluster::{ClusterState, Retention};
 use serde::{Deserialize, Serialize};
 
 use crate::backups::is_suspended;
+use crate::keywords::is_off;
 use crate::labels::{self, Labels};
 use crate::protection::is_in_future;
 use crate::refusal::Refusal;
+use crate::size::bytes;
 use crate::table::table;
 use crate::time::{exact_span, parse_period, span};
 
@@ -75,7 +77,7 @@ impl PlanSpec {
             service: plan.service.clone(),
             volumes,
             labels: plan.labels.clone(),
-            settings: plan.settings.clone(),
+            settings: PlanSettings { full_every_s: plan.settings.full_every(), ..plan.settings.clone() },
         }
     }
 
@@ -108,6 +110,20 @@ impl PlanSpec {
         exact_span(every) + &at.unwrap_or_default()
     }
 
+    /// When it writes full images, how often it checks, and how fast it reads.
+    pub fn upkeep(&self) -> String {
+        let full = match self.settings.full_every() {
+            Some(seconds) => format!("every {}", exact_span(seconds)),
+            None => "when a chain has 64 files".into(),
+        };
+        let check = exact_span(self.settings.check_every_s.unwrap_or(CHECK_INTERVAL_S));
+        let rate = match self.settings.rate {
+            0 => "no limit on the rate".into(),
+            rate => format!("at most {}/s", bytes(rate)),
+        };
+        format!("a full image {full}, a check every {check}, {rate}")
+    }
+
     /// What it keeps, such as "7x1d" or "all".
     pub fn kept(&self) -> String {
         self.settings.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string)
@@ -122,12 +138,58 @@ pub fn parse_keep(text: &str) -> Result<Option<Retention>, Refusal> {
     Ok((!text.trim().eq_ignore_ascii_case("all")).then(|| text.parse::<Retention>()).transpose()?)
 }
 
-/// Reads a period, or `none`.
-///
-/// # Errors
-/// The text is neither.
-pub fn parse_full_every(text: &str) -> Result<Option<u64>, Refusal> {
-    (!text.trim().eq_ignore_ascii_case("none")).then(|| parse_period(text)).transpose()
+/// How often backups get a full image, or are checked, as an operator has written it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cycle {
+    seconds: u64,
+    /// The only unit is `m`, which people write for minutes and for months.
+    has_unit_m: bool,
+}
+
+impl Cycle {
+    /// Reads a period.
+    ///
+    /// # Errors
+    /// The text is no time with a unit.
+    pub fn parse(text: &str) -> Result<Self, Refusal> {
+        let has_unit_m =
+            text.trim().strip_suffix('m').is_some_and(|count| count.trim().parse::<u64>().is_ok());
+        Ok(Self { seconds: parse_period(text)?, has_unit_m })
+    }
+
+    /// Reads a period, or a word for off.
+    ///
+    /// # Errors
+    /// The text is neither.
+    pub fn parse_or_off(text: &str) -> Result<Self, Refusal> {
+        if is_off(text) { Ok(Self { seconds: 0, has_unit_m: false }) } else { Self::parse(text) }
+    }
+
+    /// The period; 0 is off.
+    pub fn seconds(self) -> u64 {
+        self.seconds
+    }
+
+    /// The period, unless it is off.
+    pub fn unless_off(self) -> Option<u64> {
+        (self.seconds > 0).then_some(self.seconds)
+    }
+
+    /// Checks the unit of the flag or key `name` against the time from one backup to the next.
+    ///
+    /// # Errors
+    /// The unit is `m`, and minutes make no sense for backups that are so far apart.
+    pub fn check(self, name: &str, interval_s: u64) -> Result<(), Refusal> {
+        if !self.has_unit_m || self.seconds == 0 || self.seconds >= interval_s {
+            return Ok(());
+        }
+        let count = self.seconds / 60;
+        Err(Refusal::invalid(format!(
+            "{name} {count}m is less than the {} between two backups; write {count}mo for months, or {count}min for \
+             minutes",
+            exact_span(interval_s)
+        )))
+    }
 }
 
 /// Seconds since midnight as `02:00`.
@@ -191,4 +253,42 @@ pub fn list(plans: &[PlanView], now: u64) -> String {
         text.extend(why.map(|why| format!("plan {} has failed: {why}\n", plan.name)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_m_is_refused_where_minutes_make_no_sense() {
+        let check = |text, interval| Cycle::parse_or_off(text).unwrap().check("--full-every", interval);
+        assert_eq!(
+            check("1m", 86_400).unwrap_err().text,
+            "--full-every 1m is less than the 1d between two backups; write 1mo for months, or 1min for minutes"
+        );
+        for (text, interval) in
+            [("1min", 86_400), ("1mo", 86_400), ("30m", 600), ("1h30m", 86_400), ("0m", 60)]
+        {
+            assert_eq!(check(text, interval), Ok(()), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_plan_says_its_upkeep_and_a_period_of_zero_is_off() {
+        let upkeep = |settings| PlanSpec { settings, ..PlanSpec::default() }.upkeep();
+        assert_eq!(
+            upkeep(PlanSettings { full_every_s: Some(0), ..PlanSettings::default() }),
+            "a full image when a chain has 64 files, a check every 7d, no limit on the rate"
+        );
+        let full_every_s = Cycle::parse("1mo").unwrap().unless_off();
+        assert_eq!(
+            upkeep(PlanSettings {
+                full_every_s,
+                check_every_s: Some(3600),
+                rate: 1 << 20,
+                ..PlanSettings::default()
+            }),
+            "a full image every 1month, a check every 1h, at most 1 MiB/s"
+        );
+    }
 }

@@ -3,6 +3,7 @@
 //! One rule, that of `dd` and `truncate`: a unit with a `B` of its own counts in thousands (`KB`, `MB`, `GB`, `TB`),
 //! every other one in steps of 1024 (`K`, `KiB`, `Ki`, ...). Capitals make no difference.
 
+use crate::keywords::is_off;
 use crate::refusal::Refusal;
 
 /// Bytes with a binary unit and at most one digit after the point.
@@ -122,7 +123,7 @@ pub fn parse_rate(text: &str) -> Result<u64, Refusal> {
     let is_bits = ["Kb", "Mb", "Gb", "bps"].iter().any(|unit| text.contains(unit));
     let bits = if is_bits { amount.strip_suffix('b') } else { None };
     match amount.strip_suffix("bit").or(bits) {
-        _ if matches!(amount, "none" | "off" | "0") => Ok(0),
+        _ if is_off(amount) => Ok(0),
         Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
         None => parse_size(amount),
     }

@@ -63,7 +63,7 @@ pub struct VolumeSpec {
 /// The text is neither, or the time is out of range.
 pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
     match text {
-        "never" => Ok(0),
+        _ if crate::keywords::is_off(text) => Ok(0),
         _ if text.trim().parse::<u64>().is_ok() => Err(Refusal::invalid("give a time such as 30m, or never")),
         _ => crate::time::seconds(blkrepl_cluster::pools::RESTORE_AFTER_S)(text),
     }

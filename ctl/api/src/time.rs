@@ -10,6 +10,9 @@ use crate::refusal::Refusal;
 /// The last second of the year 9999, counted from 1970. humantime cannot format a later date.
 pub(crate) const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 
+/// The length of a month as a period: 30.44 days.
+const MONTH_S: u64 = 2_630_016;
+
 /// Reads a time that has a unit. `None` if the text is no such time. Capitals make no difference.
 ///
 /// # Errors
@@ -20,7 +23,7 @@ pub fn with_unit(text: &str) -> Result<Option<Duration>, Refusal> {
 
 /// As [`with_unit`], for an option that takes no more than `longest`. `M` is minutes where months would exceed that.
 fn with_unit_up_to(text: &str, longest: Duration) -> Result<Option<Duration>, Refusal> {
-    let read = |text: &str| humantime::parse_duration(&text.trim().to_lowercase()).ok();
+    let read = |text: &str| humantime::parse_duration(&with_months(&text.trim().to_lowercase())).ok();
     let time = read(text);
     if time.is_some() && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         let minutes = text.trim().replace('M', "min");
@@ -32,6 +35,16 @@ fn with_unit_up_to(text: &str, longest: Duration) -> Result<Option<Duration>, Re
         }
     }
     Ok(time)
+}
+
+/// Spells out the short units for months that a retention takes, since humantime lacks them.
+fn with_months(text: &str) -> String {
+    let is_no_letter = |c: char| !c.is_alphabetic();
+    let spelled = |piece: &str| match piece.trim_end_matches(is_no_letter) {
+        unit @ ("mo" | "mon") => piece.replacen(unit, "months", 1),
+        _ => piece.to_owned(),
+    };
+    text.split_inclusive(is_no_letter).map(spelled).collect()
 }
 
 /// As [`with_unit`], but a bare number is seconds, and may have a fraction. `M` is minutes where months would exceed
@@ -76,6 +89,10 @@ pub fn span(seconds: u64) -> String {
 
 /// Seconds in the largest unit that needs no rounding, as an option takes them: `90s`, `15min`, `7d`.
 pub fn exact_span(seconds: u64) -> String {
+    if seconds > 0 && seconds.is_multiple_of(MONTH_S) {
+        // Earlier releases do not read `mo`.
+        return format!("{}month{}", seconds / MONTH_S, if seconds == MONTH_S { "" } else { "s" });
+    }
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let (length, unit) =
         units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, "s"));
@@ -86,7 +103,7 @@ fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) ->
     let whole = |time: Duration| {
         let time = time.as_nanos();
         let unit = unit.as_nanos();
-        if time % unit == 0 { u64::try_from(time / unit).ok() } else { None }
+        if time.is_multiple_of(unit) { u64::try_from(time / unit).ok() } else { None }
     };
     // A range without a real end is that of a timeout or an interval, which the cluster limits.
     let end = u32::try_from(*range.end()).ok().filter(|end| *end < u32::MAX);
@@ -137,6 +154,15 @@ mod tests {
         assert!(up_to_a_year("6M").is_err());
         assert_eq!(millis(0..=u64::MAX)("2M"), Ok(120_000));
         assert_eq!(parse_time("2M", TIMEOUT_MAX), Ok(Some(Duration::from_secs(120))));
+    }
+
+    #[test]
+    fn months_are_written_as_in_a_retention_and_shown_as_months() {
+        for text in ["2mo", "2 MO", "2mon", "2months", "1mo 1mo"] {
+            assert_eq!(parse_period(text), Ok(2 * MONTH_S), "{text}");
+        }
+        assert_eq!([MONTH_S, 3 * MONTH_S].map(exact_span), ["1month", "3months"]);
+        assert_eq!(parse_period(&exact_span(MONTH_S)), Ok(MONTH_S));
     }
 
     #[test]

@@ -185,7 +185,7 @@ pub struct SnapshotLimit {
 pub fn parse_snapshot_space(text: &str) -> Result<u64, Refusal> {
     let text = text.trim();
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == ' ');
-    if text.eq_ignore_ascii_case("none") || number == "0" {
+    if crate::keywords::is_off(text) || number == "0" {
         return Ok(0);
     }
     let size = crate::size::parse_size(text)?;

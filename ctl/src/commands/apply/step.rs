@@ -43,14 +43,16 @@ pub(super) fn try_out(invocation: &Invocation, trial: &Request) -> Result<(), Re
 /// Takes the steps until one fails. `tell` gets the result of each.
 pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&str)) -> Result<(), Refusal> {
     let mut stopped: &[String] = &[];
-    let mut grace: _ = None;
+    let mut grace = None;
     for (at, step) in steps.iter().enumerate() {
         if let Step::Stop { back, .. } = step
             && !back.is_empty()
         {
             stopped = back;
             // A lost terminal must not leave services down that were only to restart.
-            grace = Some(Grace::begin().map_err(|error| Refusal::failed(format!("cannot handle signals: {error}")))?);
+            grace = Some(
+                Grace::begin().map_err(|error| Refusal::failed(format!("cannot handle signals: {error}")))?,
+            );
         }
         if let Err(error) = take(invocation, step, tell) {
             let mut refusal =
@@ -66,7 +68,9 @@ pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&s
         if let Step::Start { .. } = step {
             stopped = &[];
             if grace.take().is_some_and(Grace::end) && at + 1 < steps.len() {
-                return Err(Refusal::failed("interrupted; the file is not fully applied, so repeat the command"));
+                return Err(Refusal::failed(
+                    "interrupted; the file is not fully applied, so repeat the command",
+                ));
             }
         }
     }

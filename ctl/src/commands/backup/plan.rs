@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{Labels, parse_new};
-use blkrepl_api::plans::{self, PlanSpec};
+use blkrepl_api::plans::{self, Cycle, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::parse_period;
@@ -43,9 +43,8 @@ pub(crate) struct BackupPlanArgs {
     off: bool,
 }
 
-/// Under these names, clap takes "all" and "none" for values.
-type Keep = Option<Retention>;
-type Period = Option<u64>;
+/// Under this name, clap takes "all" for a value.
+pub(super) type Keep = Option<Retention>;
 
 #[derive(Clone, Debug, Args)]
 #[group(requires = "name")]
@@ -71,12 +70,13 @@ struct Change {
     /// Which backups to keep, such as 24x1h,7x1d,12x1mo. Those that were made by hand stay [default: all].
     #[arg(long, value_name = "RULES", value_parser = plans::parse_keep)]
     keep: Option<Keep>,
-    /// Write a full image if the last one is this old, such as 7d; `none`: when a chain has 64 files [default: none].
-    #[arg(long, value_name = "TIME", value_parser = plans::parse_full_every)]
-    full_every: Option<Period>,
+    /// Write a full image if the last one is this old, such as 7d or 1mo; `none`: when a chain has 64 files [default:
+    /// none].
+    #[arg(long, value_name = "TIME", value_parser = Cycle::parse_or_off)]
+    full_every: Option<Cycle>,
     /// How often all backups are read again [default: 7d].
-    #[arg(long, value_name = "TIME", value_parser = parse_period)]
-    check_every: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = Cycle::parse)]
+    check_every: Option<Cycle>,
     /// The most that is read from the volumes in a second, such as 20MB or 100Mbit [default: none].
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -151,12 +151,17 @@ impl Change {
             every_s: self.every.or(old.every_s),
             at_s: self.at.unwrap_or(old.at_s),
             keep: self.keep.unwrap_or(old.keep),
-            full_every_s: self.full_every.unwrap_or(old.full_every_s),
-            check_every_s: self.check_every.or(old.check_every_s),
+            full_every_s: self.full_every.map_or(old.full_every_s, Cycle::unless_off),
+            check_every_s: self.check_every.map(Cycle::seconds).or(old.check_every_s),
             rate: self.rate.unwrap_or(old.rate),
             freeze: self.freeze.unwrap_or(old.freeze),
             no_compress: self.no_compress.unwrap_or(old.no_compress),
         };
+        for (flag, cycle) in [("--full-every", self.full_every), ("--check-every", self.check_every)] {
+            if let Some(cycle) = cycle {
+                cycle.check(flag, plan.settings.interval())?;
+            }
+        }
         Ok(plan)
     }
 }

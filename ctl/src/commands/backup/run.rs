@@ -139,7 +139,7 @@ impl BackupRunArgs {
             volumes: find_volumes(&status, &group.volumes)?,
             to,
             keep: if self.job.is_some() { settings.keep.as_ref() } else { None },
-            wish: Wish { is_full: self.full, full_every_s: settings.full_every_s },
+            wish: Wish { is_full: self.full, full_every_s: settings.full_every() },
             options: Options { compresses: !settings.no_compress, rate: settings.rate },
             every_s: self.job.is_some().then(|| settings.interval()),
             pins: false,

@@ -4,20 +4,21 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
-use blkrepl_api::plans::CHECK_INTERVAL_S;
+use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, PlanSettings, parse_keep};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, time};
 use blkrepl_backup::{Backup, Directory, Format, Options, Wish};
-use blkrepl_cluster::Retention;
 use blkrepl_host::args::any_path;
+use blkrepl_host::console;
 use blkrepl_host::remote_place::check_local;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::retold;
 use clap::Args;
 
 use super::job::{Job, Taken, find_volumes};
+use super::plan::Keep;
 use super::record::Record;
 use crate::run::Invocation;
 
@@ -35,15 +36,16 @@ pub(super) struct TakeArgs {
     to: Option<PathBuf>,
     /// Which backups to keep, such as 7x1d,4x1w: the first one of each of the last 7 days and 4 weeks that have one,
     /// and the newest. The other backups of these volumes are removed, unless they are pinned. With --every, the
-    /// backups that were made without --every stay, too [default: keep all].
-    #[arg(long, value_name = "RULES")]
-    keep: Option<Retention>,
+    /// backups that were made without --every stay, too [default: all].
+    #[arg(long, value_name = "RULES", value_parser = parse_keep)]
+    keep: Option<Keep>,
     /// Write a full image, which rests on no earlier backup.
     #[arg(long)]
     full: bool,
-    /// Write a full image if the last one is this old, such as 7d [default: when a chain has 64 files].
-    #[arg(long, value_name = "TIME", value_parser = time::parse_period)]
-    full_every: Option<u64>,
+    /// Write a full image if the last one is this old, such as 7d or 1mo; `none`: when a chain has 64 files [default:
+    /// none].
+    #[arg(long, value_name = "TIME", value_parser = Cycle::parse_or_off)]
+    full_every: Option<Cycle>,
     /// Keep this backup whatever --keep says.
     #[arg(long)]
     pin: bool,
@@ -69,9 +71,24 @@ pub(super) type Names = Vec<String>;
 impl TakeArgs {
     pub(super) fn is_empty(&self) -> bool {
         let Self { volumes, to, keep, full, full_every, pin, no_compress, rate, freeze, every } = self;
-        let has_value =
-            volumes.is_some() || to.is_some() || keep.is_some() || full_every.or(*rate).or(*every).is_some();
+        let has_value = volumes.is_some()
+            || to.is_some()
+            || keep.is_some()
+            || full_every.is_some()
+            || rate.or(*every).is_some();
         !(has_value || *full || *pin || *no_compress || *freeze)
+    }
+
+    /// A plan refuses such a period. Here it is only a warning, so that a timer that has it goes on making backups.
+    fn warn_of_minutes(&self) {
+        let like = PlanSettings {
+            every_s: self.every,
+            keep: self.keep.clone().flatten(),
+            ..PlanSettings::default()
+        };
+        if let Some(Err(why)) = self.full_every.map(|cycle| cycle.check("--full-every", like.interval())) {
+            console::err(format_args!("blkrepl: {why}"));
+        }
     }
 
     pub(super) fn run(&self, invocation: &Invocation) -> Result<()> {
@@ -80,6 +97,7 @@ impl TakeArgs {
             .as_ref()
             .zip(self.to.as_ref())
             .context("name the volumes, and the directory with --to")?;
+        self.warn_of_minutes();
         invocation.catch_up();
         let begun = when::now();
         let status = invocation.status()?;
@@ -115,8 +133,8 @@ impl TakeArgs {
             interrupt,
             volumes: find_volumes(&status, names).map_err(|refusal| failed(refusal.into()))?,
             to,
-            keep: self.keep.as_ref(),
-            wish: Wish { is_full: self.full, full_every_s: self.full_every },
+            keep: self.keep.as_ref().and_then(Option::as_ref),
+            wish: Wish { is_full: self.full, full_every_s: self.full_every.and_then(Cycle::unless_off) },
             options: Options { compresses: !self.no_compress, rate: self.rate.unwrap_or(0) },
             every_s: self.every,
             pins: self.pin,

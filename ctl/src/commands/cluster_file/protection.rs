@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use blkrepl_api::backups::place_of;
 use blkrepl_api::checksums::parse_switch;
-use blkrepl_api::plans::{self, PlanSettings, PlanSpec};
+use blkrepl_api::plans::{self, Cycle, PlanSettings, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::time::{exact_span, parse_period};
 use blkrepl_api::when::parse_time_of_day;
@@ -60,8 +60,8 @@ pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Resu
         "every" => settings.every_s = Some(parse_period(&text)?),
         "at" => settings.at_s = parse_time_of_day(&text)?,
         "keep" => settings.keep = plans::parse_keep(&names(value).map_or(text, |rules| rules.join(",")))?,
-        "full_every" => settings.full_every_s = plans::parse_full_every(&text)?,
-        "check_every" => settings.check_every_s = Some(parse_period(&text)?),
+        "full_every" => settings.full_every_s = Cycle::parse_or_off(&text)?.unless_off(),
+        "check_every" => settings.check_every_s = Some(Cycle::parse(&text)?.seconds()),
         "rate" => settings.rate = parse_rate(&text)?,
         "freeze" => settings.freeze = parse_switch(&text)?,
         "no_compress" => settings.no_compress = parse_switch(&text)?,

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{self, Labels};
-use blkrepl_api::plans::PlanSpec;
+use blkrepl_api::plans::{Cycle, PlanSpec};
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::{parse_grants, parse_role};
 use blkrepl_api::settings::{parse_regions, parse_window};
@@ -366,7 +366,14 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
 }
 
 fn plan(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<PlanSpec> {
+    let written = |key| Some((key, Cycle::parse(part.get_ref().get(key)?.get_ref().as_str()?).ok()?));
+    let cycles = ["full_every", "check_every"].map(written);
     let plan = by_keys(places, path, part, protection::set_of_plan)?;
+    for (key, cycle) in cycles.into_iter().flatten() {
+        if let Err(why) = cycle.check(key, plan.settings.interval()) {
+            places.wrong(&[path, &[key]].concat(), why);
+        }
+    }
     plan.check().inspect_err(|why| places.wrong_in(path, why)).ok().map(|()| plan)
 }
 

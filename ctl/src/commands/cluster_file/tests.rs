@@ -132,6 +132,10 @@ fn a_mistake_is_named_with_file_line_and_key_and_without_a_secret() {
         ("[pool.a]\nn1.dir = 'srv'", "line 2, key pool.a.n1: name the whole path"),
         ("[volume.a]\nsize = '1G'\ncopies = 2\nreplicas = 'a'", "line 3, key volume.a.copies"),
         ("[accept]\ndegraded = ['a']", "line 2, key accept.degraded: there is no such key; the keys are"),
+        (
+            "[backup.a]\nfull_every = '1m'\nto = '/b'\nvolumes = 'a'",
+            "line 2, key backup.a.full_every: full_every 1m",
+        ),
         ("\n", "f.toml, line 1: it is empty"),
         ("[volumes.a]", "line 1, key volumes: a cluster file has"),
         ("[client.'../a']", "is not a name"),

@@ -120,7 +120,9 @@ pub(crate) fn wait(
             }
             (S::Waiting, _) if service.maintenance => return Ok(service.sentence()),
             (S::Running, _) if lacks_node && has_failed => {
-                return Err(Refusal::failed(format!("service {name} runs on {node}, but has failed elsewhere: {last}")));
+                return Err(Refusal::failed(format!(
+                    "service {name} runs on {node}, but has failed elsewhere: {last}"
+                )));
             }
             (S::Running, _) if lacks_node && worked.elapsed() < INSTANCES_TIMEOUT => {}
             (S::Running, _) if lacks_node => return Ok(format!("service {name} runs on {node}; {reason}")),
@@ -133,7 +135,9 @@ pub(crate) fn wait(
             }
             (S::Running, _) => return Ok(format!("service {name} runs on {node}")),
             (S::Failed, _) => {
-                return Err(Refusal::failed(format!("service {name} is down: {reason}. Last failure: {last}")));
+                return Err(Refusal::failed(format!(
+                    "service {name} is down: {reason}. Last failure: {last}"
+                )));
             }
             (state, _) if has_failed && *action != ServiceAction::Stop => {
                 let why = if state == S::Stopping { reason } else { last };

@@ -67,7 +67,9 @@ impl SnapshotRollbackArgs {
                 ))
             })?;
             match &snapshots.rollback {
-                Some(rollback) if rollback.is_stuck => return Err(Refusal::failed(text::rollback(volume, rollback))),
+                Some(rollback) if rollback.is_stuck => {
+                    return Err(Refusal::failed(text::rollback(volume, rollback)));
+                }
                 // A short rollback needs no progress.
                 Some(_) if pause < POLL_INTERVAL.1 => {}
                 Some(rollback) => progress.tell(&text::rollback(volume, rollback)),

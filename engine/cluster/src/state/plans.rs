@@ -63,7 +63,7 @@ pub struct PlanSettings {
     pub at_s: u64,
     /// Which backups are kept; `None` keeps all.
     pub keep: Option<Retention>,
-    /// The age of the last full image at which a new one is written.
+    /// The age of the last full image at which a new one is written; 0 is the same as `null`.
     pub full_every_s: Option<u64>,
     /// The time from one check to the next; `None` for [`CHECK_INTERVAL_S`].
     pub check_every_s: Option<u64>,
@@ -99,6 +99,12 @@ impl PlanSettings {
     #[must_use]
     pub fn interval(&self) -> u64 {
         self.every_s.unwrap_or_else(|| self.keep.as_ref().map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
+    }
+
+    /// The age of the last full image at which a new one is written, unless that is off.
+    #[must_use]
+    pub fn full_every(&self) -> Option<u64> {
+        self.full_every_s.filter(|seconds| *seconds > 0)
     }
 
     /// When the last backup up to `now` was due. Weeks begin on Monday, as those of a retention do.

@@ -52,10 +52,11 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     };
     cluster.submit(op(mark)).await?;
     let mut text = format!(
-        "the cluster backs up {} to {to} every {}, and keeps {}",
+        "the cluster backs up {} to {to} every {}, and keeps {}\n{}",
         spec.subject(),
         spec.rhythm(),
-        spec.kept()
+        spec.kept(),
+        spec.upkeep()
     );
     let view = PlanView::of(&state, name, &plan);
     if view.groups.is_empty() {

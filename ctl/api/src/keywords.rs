@@ -1,0 +1,23 @@
+//! Words that mean the same in every flag and every key of a file.
+
+/// True for the words that turn off a limit, a space or a period: `none`, `never`, `off` and `0`, in any case.
+pub fn is_off(text: &str) -> bool {
+    ["none", "never", "off", "0"].iter().any(|word| text.trim().eq_ignore_ascii_case(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::plans::Cycle;
+    use crate::request::parse_snapshot_space;
+    use crate::size::parse_rate;
+    use crate::spec::parse_restore_after;
+
+    #[test]
+    fn whatever_can_be_off_takes_the_same_words() {
+        for word in ["none", "Never", " OFF ", "0"] {
+            let cycle = Cycle::parse_or_off(word).map(Cycle::seconds);
+            let values = [parse_rate(word), parse_snapshot_space(word), parse_restore_after(word), cycle];
+            assert_eq!(values, [Ok(0), Ok(0), Ok(0), Ok(0)], "{word}");
+        }
+    }
+}
