@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use blkrepl_cluster::ClusterState;
+use blkrepl_tls::text::{self, Encoding};
 use blkrepl_tls::{ANY_NODE, CLIENT_CERT, Expect, Identity, Purpose, TlsStream};
 use rustix::net::sockopt;
 
@@ -97,10 +98,10 @@ impl<'a> Folder<'a> {
     fn nodes(self) -> Result<Vec<(String, String)>, Refusal> {
         let file = self.dir.join(NODES_FILE);
         let wrong = |why: String| Refusal::invalid(format!("{}: {why}", file.display()));
-        let text = std::fs::read_to_string(&file)
+        let text = text::read_file(&file)
             .map_err(|error| wrong(format!("{error}; `blkrepl client add --role` writes this file")))?;
         let mut nodes = Vec::new();
-        for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+        for (at, line) in text.lines().enumerate() {
             match Vec::from_iter(line.split_whitespace().take_while(|word| !word.starts_with('#')))[..] {
                 [] => {}
                 [name, address] => nodes.push((name.to_owned(), address.to_owned())),
@@ -120,12 +121,13 @@ impl<'a> Folder<'a> {
     /// Adds the nodes that have joined since the file was written. Its other lines may have been edited, and stay.
     fn learn(self, mut nodes: BTreeMap<String, String>) -> io::Result<()> {
         let file = self.dir.join(NODES_FILE);
-        let text = std::fs::read_to_string(&file)?;
-        text.split([' ', '\t', '\n', '#', '\u{feff}']).for_each(|word| drop(nodes.remove(word)));
+        let saved = std::fs::read(&file)?;
+        text::decode(&saved).split([' ', '\t', '\n', '#']).for_each(|word| drop(nodes.remove(word)));
         if nodes.is_empty() {
             return Ok(());
         }
-        std::fs::File::options().append(true).open(file)?.write_all(format!("\n{}", lines(&nodes)).as_bytes())
+        let added = Encoding::of(&saved).encode(&format!("\n{}", lines(&nodes)));
+        std::fs::File::options().append(true).open(file)?.write_all(&added)
     }
 }
 
@@ -177,4 +179,23 @@ fn exchange(address: &str, identity: &Identity) -> io::Result<(Stream, Reply)> {
         return Err(io::Error::other("it has closed the connection"));
     }
     Ok((stream, serde_json::from_str(&line)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_nodes_is_read_and_extended_however_it_is_saved() {
+        let wide = Encoding::Little.encode("\u{feff}n1 a:1\r\n");
+        for saved in [&wide[..], b"n1 a:1 # Z\xfcrich\n"] {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::write(dir.path().join(NODES_FILE), saved).unwrap();
+            let folder = Folder { dir: dir.path(), node: None };
+            let all =
+                BTreeMap::from([("n1", "a:1"), ("n2", "b:1")].map(|(name, at)| (name.into(), at.into())));
+            folder.learn(all.clone()).unwrap();
+            assert_eq!(folder.nodes(), Ok(Vec::from_iter(all)));
+        }
+    }
 }

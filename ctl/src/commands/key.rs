@@ -1,12 +1,11 @@
 //! `blkrepl client key` and `blkrepl node key`.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_host::args::path;
 use blkrepl_storage::durable;
-use blkrepl_tls::{Key, PublicKey};
+use blkrepl_tls::{Key, PublicKey, text};
 use clap::Args;
 use serde_json::json;
 
@@ -52,9 +51,8 @@ pub(crate) fn read_public(file: &Path) -> Result<String> {
     Ok(pem)
 }
 
-/// The beginning of a file, or for `-` of standard input.
+/// The text of a file, or for `-` of standard input.
 fn text_of(file: &Path) -> Result<String> {
-    let opened = std::fs::File::open(if file == "-" { Path::new("/dev/stdin") } else { file });
-    let text = opened.and_then(|file| std::io::read_to_string(file.take(4096)));
+    let text = text::read_file(if file == "-" { Path::new("/dev/stdin") } else { file });
     text.with_context(|| format!("cannot read the key {}", file.display()))
 }

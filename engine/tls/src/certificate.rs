@@ -47,13 +47,22 @@ impl Key {
         KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Self).map_err(TlsError::material)
     }
 
-    /// Parses a private key in PEM form, as [`to_pem`](Self::to_pem) returns it.
+    /// Parses a private key in PEM form, as [`to_pem`](Self::to_pem) returns it, or as `openssl ecparam` writes it.
     ///
     /// # Errors
     /// The text is not a private key in PEM form.
     pub fn from_pem(pem: &str) -> Result<Self, TlsError> {
-        // Drop the parser's message, because it may quote the key.
-        KeyPair::from_pem(pem).map(Self).map_err(|_| TlsError::material("this is no private key in PEM form"))
+        // Drop the parsers' messages, because they may quote the key.
+        let key = KeyPair::from_pem(pem).ok().map(Self);
+        key.or_else(|| Self::from_der(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?))
+            .ok_or_else(|| TlsError::material("this is no private key in PEM form"))
+    }
+
+    pub(super) fn from_der(key: &PrivateKeyDer<'_>) -> Option<Self> {
+        match key {
+            PrivateKeyDer::Sec1(key) => KeyPair::try_from(in_pkcs8(key.secret_sec1_der())?).ok().map(Self),
+            other => KeyPair::try_from(other).ok().map(Self),
+        }
     }
 
     /// The private key as PKCS #8 in PEM form. The text is a secret.
@@ -88,6 +97,21 @@ impl Key {
     pub(super) fn bare_certificate(&self) -> Result<Certificate, TlsError> {
         params("blkrepl newcomer")?.self_signed(&self.0).map(Certificate).map_err(TlsError::material)
     }
+}
+
+/// Wraps a key of P-256 in the form of SEC 1 (RFC 5915) as PKCS #8 (RFC 5208), which is the only form that ring reads.
+fn in_pkcs8(sec1: &[u8]) -> Option<Vec<u8>> {
+    const SEQUENCE: u8 = 0x30;
+    const OCTET_STRING: u8 = 0x04;
+    /// The version 0, and the object identifiers of ecPublicKey and prime256v1.
+    const HEAD: &[u8] =
+        b"\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    let tagged = |tag: u8, content: &[u8]| {
+        let len = u8::try_from(content.len()).ok()?;
+        let head = if len < 0x80 { vec![tag, len] } else { vec![tag, 0x81, len] };
+        Some([&head, content].concat())
+    };
+    tagged(SEQUENCE, &[HEAD, &tagged(OCTET_STRING, sec1)?].concat())
 }
 
 /// A public key, whose private key may be on another machine.

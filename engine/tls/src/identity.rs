@@ -1,8 +1,6 @@
 //! What one end of a connection presents, and which authority it trusts. The files have the names that qemu and libnbd
 //! look for.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,6 +8,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
 use rustls::sign::CertifiedKey;
 
+use crate::text::read_file;
 use crate::{Certificate, Key, TlsError};
 
 /// File name of the authority's certificate.
@@ -24,9 +23,6 @@ pub const CLIENT_KEY: &str = "client-key.pem";
 pub const SERVER_CERT: &str = "server-cert.pem";
 /// File name of a node's private key.
 pub const SERVER_KEY: &str = "server-key.pem";
-
-/// Most bytes that are read of a PEM file. This is enough for a system's bundle of all public authorities.
-const FILE_LEN_MAX: u64 = 1 << 20;
 
 /// The certificate and key that one end presents, and the authorities that it trusts. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -86,21 +82,14 @@ impl Identity {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_LEN_MAX).read_to_end(&mut bytes)?;
-    // Strip the byte order mark that editors on Windows add.
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
-}
-
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_file(path)?.as_bytes()).collect();
     all.ok().filter(|all| !all.is_empty()).ok_or_else(|| TlsError::material("no certificate in PEM form"))
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     // Drop the parser's message, because it may quote the key.
-    PrivateKeyDer::from_pem_slice(&read(path)?)
+    PrivateKeyDer::from_pem_slice(read_file(path)?.as_bytes())
         .map_err(|_| TlsError::material("no private key in PEM form, or one with a password"))
 }
 

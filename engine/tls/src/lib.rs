@@ -7,6 +7,7 @@
 //! ```text
 //! certificate   keys, the cluster's authority, and what a certificate proves
 //! identity      what one end presents and trusts; its files
+//! text          decodes such files as people save them
 //! handshake     rustls without a socket
 //! records       encryption and decryption after the handshake, without a socket
 //! stream        handshake and records on a socket, blocking or with tokio
@@ -27,6 +28,7 @@ mod records;
 mod stream;
 #[cfg(test)]
 mod tests;
+pub mod text;
 
 use std::os::fd::OwnedFd;
 

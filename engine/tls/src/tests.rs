@@ -203,7 +203,7 @@ fn a_directory_is_read_as_people_save_it_and_a_bad_file_is_named() {
     assert!(error().contains(CLIENT_KEY));
     write(CLIENT_KEY, &self::key().to_pem());
     assert!(error().contains("not the certificate's"));
-    write(CLIENT_KEY, &key.to_pem());
+    std::fs::write(dir.path().join(CLIENT_KEY), crate::text::Encoding::Little.encode(&key.to_pem())).unwrap();
     let (refusal, proof) =
         meet(&Identity::from_dir(dir.path()).unwrap(), &cluster.node(1, &key), Expect::Host("x"));
     assert_eq!((refusal, proof.certified.ok()), (None, Some(None)));
@@ -243,4 +243,16 @@ proptest! {
         reader.read_to_end(&mut back).unwrap();
         prop_assert!(back == all);
     }
+}
+
+#[test]
+fn a_key_in_the_form_of_sec_1_is_the_same_key() {
+    use rustls::pki_types::PrivateKeyDer;
+    /// In what ring writes, the version and the algorithm take so many bytes before the key.
+    const PKCS8_HEAD_LEN: usize = 29;
+    let key = key();
+    let sec1 = key.der().secret_der()[PKCS8_HEAD_LEN..].to_vec();
+    let read = |bytes: &[u8]| Key::from_der(&PrivateKeyDer::Sec1(bytes.into())).map(|key| key.fingerprint());
+    assert_eq!(read(&sec1), Some(key.fingerprint()));
+    assert_eq!(read(&sec1[..sec1.len() - 1]), None);
 }

@@ -41,7 +41,7 @@ pub(crate) fn key(file: &Path) -> Result<Key> {
         durable::replace_private(file, Key::new()?.to_pem().as_bytes())
             .with_context(|| file.display().to_string())?;
     }
-    Key::from_pem(&std::fs::read_to_string(file)?).with_context(|| file.display().to_string())
+    Key::from_pem(&blkrepl_tls::text::read_file(file)?).with_context(|| file.display().to_string())
 }
 
 /// Each machine's newest request from one service account of the chart, unless that request has its answer.

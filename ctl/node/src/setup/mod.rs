@@ -9,7 +9,6 @@ pub mod uninit;
 mod unit;
 mod watchdog;
 
-use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,6 +24,7 @@ use blkrepl_raft::ControlError;
 use blkrepl_raft::join::{self, JoinReply, Token};
 use blkrepl_storage::durable;
 use blkrepl_tls::Key;
+use blkrepl_tls::text::{read, read_file};
 use serde::Serialize;
 
 use crate::cluster::calls;
@@ -40,9 +40,6 @@ pub const DIR_DEFAULT: &str = "/var/lib/blkrepl";
 const RUN_DIR: &str = "/run/blkrepl";
 /// Ports of control plane, peers and NBD.
 const PORTS: [u16; 3] = [7100, 7200, 10809];
-
-/// The most bytes that are read from a token file.
-const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// The addresses and paths of a new node.
 pub struct Site<'a> {
@@ -214,14 +211,10 @@ fn check_own_for(flag: &str, listen: &str) -> anyhow::Result<()> {
 pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
     let file = file.filter(|file| *file != Path::new("-"));
     let name = file.map_or_else(|| "the standard input".into(), |file| file.display().to_string());
-    let mut bytes = Vec::new();
-    match file {
-        Some(file) => std::fs::File::open(file).and_then(|f| f.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)),
-        None => std::io::stdin().take(TOKEN_BYTES_MAX).read_to_end(&mut bytes),
-    }
-    .with_context(|| format!("cannot read {name}"))?;
-    // Keep only printable ASCII, which drops line breaks, a byte order mark, and the zero bytes of UTF-16.
-    let text: String = bytes.into_iter().filter(u8::is_ascii_graphic).map(char::from).collect();
+    let text = file.map_or_else(|| read(std::io::stdin()), read_file);
+    let mut text = text.with_context(|| format!("cannot read {name}"))?;
+    // A mail program may have broken the line.
+    text.retain(|c| c.is_ascii_graphic());
     text.parse().map_err(|why| anyhow::anyhow!("{name}: {why}"))
 }
 

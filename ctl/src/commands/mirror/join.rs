@@ -1,7 +1,5 @@
 //! `blkrepl mirror join`.
 
-use std::io::Read;
-
 use anyhow::{Context, Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorView;
@@ -17,9 +15,6 @@ use super::wait::{self, Stand};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-
-/// The most bytes that are read from standard input.
-const INPUT_LEN_MAX: u64 = 64 << 10;
 
 /// Make this site the standby of a mirror, with the token that `mirror create` has printed.
 ///
@@ -47,14 +42,10 @@ pub(crate) struct MirrorJoinArgs {
 
 impl MirrorJoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
-        let mut text = self.token.clone();
-        if text == "-" {
-            text.clear();
-            std::io::stdin()
-                .take(INPUT_LEN_MAX)
-                .read_to_string(&mut text)
-                .context("cannot read the token")?;
-        }
+        let text = match self.token.as_str() {
+            "-" => blkrepl_tls::text::read(std::io::stdin()).context("cannot read the token")?,
+            token => token.to_owned(),
+        };
         // `mirror create --if-missing` prints no token once a site has joined.
         if text.trim().is_empty()
             && self.placement.if_missing

@@ -97,16 +97,16 @@ impl Files {
         &self.0
     }
 
-    fn read(&self, name: &str) -> anyhow::Result<Option<String>> {
+    fn read(&self, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let path = self.0.join(name);
-        match fs::read_to_string(&path) {
+        match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
         }
     }
 
     fn read_key(&self, name: &str) -> anyhow::Result<Option<Key>> {
-        let key = self.read(name)?.map(|pem| Key::from_pem(&pem)).transpose();
+        let key = self.read(name)?.map(|pem| Key::from_pem(&blkrepl_tls::text::decode(&pem))).transpose();
         key.with_context(|| format!("cannot use {}", self.0.join(name).display()))
     }
 
@@ -124,7 +124,7 @@ impl Files {
     /// A file is missing or damaged.
     pub(crate) fn load(&self) -> anyhow::Result<Option<(Key, Authorities<Key>, Members)>> {
         let Some(members) = self.read(MEMBERS)? else { return Ok(None) };
-        let members: Members = serde_json::from_str(&members)
+        let members: Members = serde_json::from_slice(&members)
             .with_context(|| format!("cannot use {}", self.0.join(MEMBERS).display()))?;
         let key =
             |name| self.read_key(name)?.with_context(|| format!("{} is gone", self.0.join(name).display()));
