@@ -130,6 +130,14 @@ pub fn parse_rate(text: &str) -> Result<u64, Refusal> {
     .map_err(|_| Refusal::invalid("give bytes per second such as 20MB, bits such as 100Mbit, or `none`"))
 }
 
+/// A size in the largest unit that needs no rounding.
+pub fn exact_size(bytes: u64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    let (unit, shift) =
+        units.into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift).unwrap_or(("B", 0));
+    format!("{}{unit}", bytes >> shift)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -2,13 +2,13 @@
 
 use blkrepl_api::intent::limit_to_tell;
 use blkrepl_api::request::{SnapshotLimit, SnapshotSpace};
+use blkrepl_api::size::exact_size;
 use blkrepl_cluster::Level;
 use blkrepl_snapshots::STORE_SIZE_MIN;
 
 use super::draft::Draft;
 use super::step::Step;
 use crate::commands::cluster_file::Volume;
-use crate::commands::cluster_file::print::exact_size;
 
 /// A file that names neither key leaves both as they are, because the first snapshot reserves space without a word in
 /// the file.

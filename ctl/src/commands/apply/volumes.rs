@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
+use blkrepl_api::size::exact_size;
 use blkrepl_api::{NodeKind, NodePath, VolumeSpec, labels, word};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
@@ -10,7 +11,6 @@ use blkrepl_core::types::REPLICAS_MAX;
 use super::draft::Draft;
 use super::step::Step;
 use super::{owners, pools, snapshot_space};
-use crate::commands::cluster_file::print::exact_size;
 use crate::commands::cluster_file::{Mirror, Volume};
 
 /// Checks every volume's settings, and creates the new volumes.

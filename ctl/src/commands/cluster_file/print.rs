@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blkrepl_api::checksums::switch_word;
 use blkrepl_api::security::Access;
+use blkrepl_api::size::exact_size;
 use blkrepl_api::verify::date;
 use blkrepl_api::word;
 use blkrepl_cluster::health::FindingKind;
@@ -169,14 +170,6 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         ("resync_latency", time(settings.resync_latency_ms)),
         ("labels", labels.clone().into()),
     ]
-}
-
-/// A size in the largest unit that needs no rounding.
-pub(crate) fn exact_size(bytes: u64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let (unit, shift) =
-        units.into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift).unwrap_or(("B", 0));
-    format!("{}{unit}", bytes >> shift)
 }
 
 fn service(service: &Service) -> String {

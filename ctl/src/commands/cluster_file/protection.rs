@@ -6,14 +6,13 @@ use anyhow::{Result, bail};
 use blkrepl_api::backups::place_of;
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::plans::{self, Cycle, PlanSettings, PlanSpec};
-use blkrepl_api::size::parse_rate;
+use blkrepl_api::size::{exact_size, parse_rate};
 use blkrepl_api::time::{exact_span, parse_period};
 use blkrepl_api::when::parse_time_of_day;
 use blkrepl_host::remote_place::check_local;
 use toml::Value;
 
 use super::Mirror;
-use super::print::exact_size;
 use super::read::{names, read_labels, text, unknown};
 
 /// Every key of a table; `None` for a default.
