@@ -14,7 +14,7 @@ use crate::events::EventRecord;
 use crate::mirrors::{LinkView, MirrorRole, MirrorView, RecoveryView};
 use crate::protection::{PointsSummary, ScheduleStatus, SnapshotStatus};
 use crate::verify::{FlawedBytes, LastResult, RunState, Summary};
-use crate::{Durability, ReplicaView, ResyncView, SharingWord, StatusView, VolumeView};
+use crate::{Durability, ReplicaView, ResyncView, StatusView, VolumeView};
 
 /// n1 serves the volumes v00, v01 and so on, n2 is in sync and was asked, the witness n3 leads.
 pub fn cluster(volumes: usize) -> StatusView {
@@ -192,10 +192,8 @@ pub fn sample() -> VolumeView {
         checksums: false,
         settings: Some(VolumeSettings::default().into()),
         allow: std::collections::BTreeMap::new(),
-        sharing: SharingWord::Exclusive,
-        restore_after_s: None,
+        options: Default::default(),
         grants: None,
-        follow_writer: false,
         tenure: None,
         life: Default::default(),
         relocation: None,

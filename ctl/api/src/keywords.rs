@@ -9,8 +9,8 @@ pub fn is_off(text: &str) -> bool {
 mod tests {
     use crate::plans::Cycle;
     use crate::request::parse_snapshot_space;
+    use crate::settings::parse_restore_after;
     use crate::size::parse_rate;
-    use crate::spec::parse_restore_after;
 
     #[test]
     fn whatever_can_be_off_takes_the_same_words() {

@@ -11,7 +11,7 @@
 //! retry                     repeats a request while its refusal is temporary
 //! remote                    reaches a node from another machine
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
+//! events, facts, mirrors, notify, paths, schedules, security, services, settings/, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! spec, differences         the description of a volume; how something that exists differs from its description
 //! protection, backups       a volume's snapshots and its backups, as part of a status
@@ -102,7 +102,7 @@ pub use differences::Differences;
 pub use refusal::{Refusal, RefusalBody, RefusalKind};
 pub use reply::{Done, Invited, LevelsView, Reloaded, Reply};
 pub use request::{NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets, TypedRequest};
-pub use settings::{SettingsChange, SettingsView, SharingWord};
+pub use settings::{OptionsChange, OptionsView, SettingsChange, SettingsView, SharingWord};
 pub use spec::VolumeSpec;
 pub use status::{
     GrowthView, MissingView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SLOW_FLUSH_MS, StatusView,

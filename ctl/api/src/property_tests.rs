@@ -19,6 +19,10 @@ fn durability() -> impl Strategy<Value = Durability> {
     prop_oneof![Just(Durability::Flush), Just(Durability::Always)]
 }
 
+fn with_sharing(sharing: Option<SharingWord>) -> OptionsChange {
+    OptionsChange { sharing, ..Default::default() }
+}
+
 fn sharing() -> impl Strategy<Value = SharingWord> {
     prop_oneof![Just(SharingWord::Exclusive), Just(SharingWord::Shared)]
 }
@@ -38,7 +42,7 @@ fn request() -> impl Strategy<Value = Request> {
                 replicas,
                 durability,
                 checksums: overwrite.first().map(String::is_empty),
-                spec: VolumeSpec { sharing: Some(sharing), ..Default::default() },
+                spec: VolumeSpec { options: with_sharing(Some(sharing)), ..Default::default() },
                 pool: overwrite.first().cloned(),
                 copies: size.try_into().ok(),
                 overwrite,
@@ -53,9 +57,7 @@ fn request() -> impl Strategy<Value = Request> {
                 spec: VolumeSpec {
                     labels: [(volume.clone(), sharing.map(|_| volume.clone()))].into(),
                     change,
-                    sharing,
-                    restore_after_s: None,
-                    follow_writer: None,
+                    options: with_sharing(sharing),
                     owner: None,
                     allow
                 },
@@ -104,7 +106,7 @@ prop_compose! {
         (replicas, overwrite) in (vec(any::<String>(), 0..3), vec(any::<String>(), 0..3)),
         (durability, sharing) in (durability(), sharing()),
     ) -> request::VolumeAdopt {
-        let spec = VolumeSpec { sharing: Some(sharing), ..Default::default() };
+        let spec = VolumeSpec { options: with_sharing(Some(sharing)), ..Default::default() };
         let new = request::VolumeCreate { volume, disks, size, replicas, durability, spec, overwrite,
             ..Default::default() };
         request::VolumeAdopt { adopt, new }
@@ -263,10 +265,11 @@ prop_compose! {
         allow in grants(),
     ) -> VolumeView {
         VolumeView {
-            fill: None, grants: None, follow_writer: false, relocation: None, life: Default::default(),
+            fill: None, grants: None, relocation: None, life: Default::default(),
             tenure: None,
-            name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
-            demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
+            name, id, size, block_size, durability, settings, attached, epoch, reign, lineage, primary,
+            demoted, serving, degraded, in_sync, note, replicas, allow, verify: None,
+            options: OptionsView { sharing, ..Default::default() },
             snapshots: None, schedule: None, backup: None, checksums: false, labels: Default::default(),
         }
     }

@@ -5,7 +5,6 @@
 use crate::events::{EventRecord, format_wall};
 use crate::filter::VolumeFilter;
 use crate::health::{FEW_VOLUMES_MAX, mirror_line, mirror_of};
-use crate::overview::words::span;
 use crate::size::bytes;
 use crate::storage::{NodeStorage, Room};
 use crate::table::table;
@@ -234,7 +233,7 @@ pub fn volume(v: &VolumeView) -> String {
         out.push_str(&format!("  {note}\n"));
     }
     out.extend(v.grants.as_ref().map(|grants| format!("  {}\n", grants.words())));
-    match (&v.attached, v.sharing) {
+    match (&v.attached, v.options.sharing) {
         (None, _) if v.grants.as_ref().is_some_and(|grants| grants.writers.len() > 1) => {}
         (Some(client), _) => out.push_str(&format!("  attached by {client}\n")),
         (None, SharingWord::Exclusive) => out.push_str("  no client host is attached\n"),
@@ -259,14 +258,8 @@ pub fn volume(v: &VolumeView) -> String {
     }
     out.extend(v.life.owner.as_ref().map(|owner| format!("  owner: {owner}\n")));
     out.extend(v.life.blank.then_some("  blank: a driver may format it\n"));
-    out.extend(v.follow_writer.then_some("  the primary follows the writer\n"));
+    out.extend(v.options.lines().iter().map(|line| format!("  {line}\n")));
     out.extend(v.relocation.as_ref().map(|[from, to]| format!("  a replica moves from {from} to {to}\n")));
-    if let Some(seconds) = v.restore_after_s {
-        out.push_str(&format!(
-            "  a copy is restored elsewhere once its node is away for {}\n",
-            span(seconds)
-        ));
-    }
     if let Some(fill) = v.fill.as_ref().filter(|fill| !fill.is_finished) {
         out.push_str(&format!("  NOT FINISHED: it is to hold {}\n", fill.what));
         out.extend(fill.job.as_ref().map(|job| match &job.failure {
@@ -385,7 +378,7 @@ volume vol0  1 GiB  serving  primary n2  epoch 5  primary term 4  degraded
   n1    secondary  resyncing  3 MiB  1 MiB of 4 MiB at 1 MiB/s, 3 s left
   n2    primary    in-sync    0 B    -
   attached by n1
-  settings: resync-latency 10 ms, resync-window 4 MiB, intent-regions all, peer-timeout 1000 ms, disk-timeout 30000 ms
+  settings: peer-timeout 1000 ms, disk-timeout 30000 ms, intent-regions all, resync-window 4 MiB, resync-latency 10 ms
 ";
         assert_eq!(volume(&sample()), expected);
     }

@@ -1,20 +1,22 @@
 //! The description of a volume, which every command takes that creates or changes one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::LazyLock;
 
-use blkrepl_core::types::VolumeSettings;
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::checksums::{parse_switch, switch_word};
+use crate::checksums::switch_word;
 use crate::differences::Differences;
 use crate::labels::LabelChange;
 use crate::refusal::Refusal;
 use crate::request::VolumeCreate;
 use crate::security::{Access, grants, parse_grants};
-use crate::settings::{SettingsChange, SettingsView, SharingWord};
+use crate::settings::{OptionsChange, SettingsChange};
 use crate::status::VolumeView;
-use crate::time::span;
 use crate::word;
 
 /// What a volume shall be like, apart from its size and its place. A field that is not given stays as it is, or has its
@@ -27,26 +29,16 @@ pub struct VolumeSpec {
     #[command(flatten)]
     #[serde(skip_serializing_if = "SettingsChange::is_empty")]
     pub change: SettingsChange,
-    /// How many client hosts may be attached at once. `exclusive` is refused while several hosts that may write are
-    /// connected. If only one is connected, it stays attached [initially: exclusive].
-    #[arg(long, value_enum)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sharing: Option<SharingWord>,
+    /// The options, which stand beside the other fields in JSON.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub options: OptionsChange,
     /// The complete list of the clients with a certificate that may use the volume, such as `db,backup:ro`, or `none`.
     /// `:ro` allows only reading. The node closes the connections of clients that are not in the list [initially:
     /// none].
     #[arg(long, value_name = "CLIENTS", value_parser = parse_grants)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow: Option<BTreeMap<String, Access>>,
-    /// Once a replica has failed, or its node has been away, for this long, such as 30m, restore that copy on another
-    /// data node [initially: never].
-    #[arg(long = "restore-after", value_name = "TIME|never", value_parser = parse_restore_after)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub restore_after_s: Option<u64>,
-    /// Move the primary to the machine of the host that writes, whenever a replica there is in sync [initially: off].
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub follow_writer: Option<bool>,
     /// The client with the role provisioner that may manage the volume [initially: the one that has created it].
     #[arg(long, value_name = "CLIENT|none", value_hint = clap::ValueHint::Other)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,22 +49,35 @@ pub struct VolumeSpec {
     pub labels: LabelChange,
 }
 
-/// Parses a time with a unit as seconds, and `never` as 0.
-///
-/// # Errors
-/// The text is neither, or the time is out of range.
-pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
-    match text {
-        _ if crate::keywords::is_off(text) => Ok(0),
-        _ if text.trim().parse::<u64>().is_ok() => Err(Refusal::invalid("give a time such as 30m, or never")),
-        _ => crate::time::seconds(blkrepl_cluster::pools::RESTORE_AFTER_S)(text),
-    }
-}
-
 impl VolumeSpec {
     /// The names of the fields in JSON.
-    pub(crate) const FIELDS: [&str; 7] =
-        ["sharing", "change", "allow", "restore_after_s", "follow_writer", "owner", "labels"];
+    pub(crate) fn fields() -> &'static [&'static str] {
+        static ALL: LazyLock<Vec<&str>> =
+            LazyLock::new(|| [OptionsChange::FIELDS, &["change", "allow", "owner", "labels"]].concat());
+        &ALL
+    }
+
+    /// Takes its fields out of a request in which it is flattened.
+    ///
+    /// Serde takes only the fields that a type lists, and a type with a flattened part lists none. The request would
+    /// then refuse them all as unknown.
+    pub(crate) fn take<'de, D: Deserializer<'de>>(request: D) -> Result<Self, D::Error> {
+        struct Fields;
+
+        impl<'de> Visitor<'de> for Fields {
+            type Value = VolumeSpec;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("the description of a volume")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<VolumeSpec, A::Error> {
+                VolumeSpec::deserialize(MapAccessDeserializer::new(fields))
+            }
+        }
+
+        request.deserialize_struct("VolumeSpec", Self::fields(), Fields)
+    }
 
     /// True if no field is given.
     pub fn is_empty(&self) -> bool {
@@ -80,18 +85,13 @@ impl VolumeSpec {
     }
 
     fn compare(&self, volume: &VolumeView, found: &mut Differences) {
-        let Self { change, sharing, allow, restore_after_s, follow_writer, owner, labels } = self;
+        let Self { change, options, allow, owner, labels } = self;
         if let Some(has) = volume.settings {
-            let wanted = SettingsView::from(change.of(has.as_change().of(VolumeSettings::default())));
-            found.add("the settings", has, Some(wanted), |settings| format!("({settings})"));
+            change.compare(has, found);
         }
         found.add("checksums", volume.checksums, change.checksums, |is_on| switch_word(is_on).into());
-        found.add("sharing", volume.sharing, *sharing, word);
+        options.compare(volume.options, found);
         found.add("the clients", &volume.allow, allow.as_ref(), grants);
-        let after =
-            |seconds| if seconds == 0 { "never".into() } else { format!("{} ({seconds} s)", span(seconds)) };
-        found.add("restore-after", volume.restore_after_s.unwrap_or(0), *restore_after_s, after);
-        found.add("follow-writer", volume.follow_writer, *follow_writer, |is_on| switch_word(is_on).into());
         found.add(
             "the owner",
             volume.life.owner.as_deref().unwrap_or("none"),
@@ -147,6 +147,7 @@ impl VolumeCreate {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_core::types::VolumeSettings;
     use serde_json::json;
 
     use super::*;
@@ -169,10 +170,10 @@ mod tests {
             ("pool", json!("fast"), "on n1 the pool none, not fast"),
             ("disks", json!(["n3:/dev/sdb"]), "on n3: nothing, not /dev/sdb"),
             ("checksums", json!(true), "checksums off, not on"),
-            ("change", json!({"peer_timeout_ms": 7000}), "peer-timeout 7000 ms"),
+            ("change", json!({"peer_timeout_ms": 7000}), "peer-timeout 1s, not 7s"),
             ("sharing", json!("shared"), "sharing exclusive, not shared"),
             ("allow", json!({"web": "read_write"}), "not web"),
-            ("restore_after_s", json!(60), "never, not 60 s"),
+            ("restore_after_s", json!(60), "restore-after never, not 1m"),
             ("labels", json!({"a": "b"}), "the label a unset, not 'b'"),
         ] {
             let refusal = check(key, value).unwrap_err();

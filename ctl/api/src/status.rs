@@ -11,7 +11,7 @@ use crate::checksums::ChecksumView;
 use crate::findings::HealthView;
 use crate::mirrors::MirrorView;
 use crate::protection::{ScheduleStatus, SnapshotStatus};
-use crate::settings::{SettingsView, SharingWord};
+use crate::settings::{OptionsView, SettingsView};
 use crate::storage::{PlaceView, StorageView};
 use crate::{security, services, verify};
 
@@ -187,18 +187,12 @@ pub struct VolumeView {
     /// Its settings; `null` from a node of an earlier release.
     #[serde(default)]
     pub settings: Option<SettingsView>,
-    /// `exclusive` or `shared`.
-    #[serde(default)]
-    pub sharing: SharingWord,
-    /// Seconds after which a copy on an absent node is restored elsewhere; `null`: never.
-    #[serde(default)]
-    pub restore_after_s: Option<u64>,
+    /// Its options, which stand beside the other fields in JSON.
+    #[serde(flatten)]
+    pub options: OptionsView,
     /// With grants: the host that was attached last, and numbers that rise with each other writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenure: Option<blkrepl_cluster::Tenure>,
-    /// The primary moves to the machine of the host that writes.
-    #[serde(default, skip_serializing_if = "crate::is_false")]
-    pub follow_writer: bool,
     /// While a replica moves: the node that it leaves, and the node that gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<[String; 2]>,

@@ -481,7 +481,8 @@ impl ClusterOp {
             Self::Health(op) => op.level(),
             Self::Backup(op) => op.level(),
             Self::Plan(_) => Level::PLANS,
-            Self::Grant { .. } | Self::Placement(_) | Self::Life(..) => Level::FLEET,
+            Self::Grant { .. } | Self::Life(..) => Level::FLEET,
+            Self::Placement(op) => op.level(),
             Self::ForgetLongLeases { .. } => Level::SHORTER_LEASES,
             Self::Mirror(MirrorOp::Change { change, .. }) => change.level(),
             Self::Mirror(_) => Level::MIRRORS,
@@ -530,9 +531,8 @@ impl ClusterOp {
                 | Self::Label(_)
                 | Self::Security(SecurityOp::Allow { .. })
                 | Self::Pool(PoolOp::RestoreAfter { .. })
-                | Self::Placement(PlacementOp::FollowWriter(..))
                 | Self::Life(..)
-        )
+        ) || matches!(self, Self::Placement(op) if op.describes_a_volume())
     }
 
     /// True if the command may be part of a [batch](Self::Batch): many of its kind can be due at once, and it does not

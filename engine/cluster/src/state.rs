@@ -337,6 +337,48 @@ pub struct Attachment {
 }
 
 impl VolumeRecord {
+    /// The record of a new volume that `first` serves. It has every default, and still lacks its replicas.
+    pub(crate) fn new(
+        id: VolumeId,
+        name: String,
+        geometry: Geometry,
+        first: Member,
+        lineage: LineageId,
+        index: LogIndex,
+    ) -> Self {
+        Self {
+            id,
+            name,
+            geometry,
+            settings: VolumeSettings::default(),
+            replicas: Vec::new(),
+            slots_used: SlotSet::default(),
+            epoch: Epoch(1),
+            reign: Reign(1),
+            primary: Some(first),
+            primary_last: Some(first),
+            demoted: false,
+            in_sync: vec![first],
+            continued_from: Vec::new(),
+            lineage,
+            history: Vec::new(),
+            index,
+            shared: false,
+            attached: None,
+            evicted: None,
+            tenure: None,
+            home: None,
+            formerly: None,
+            labels: Labels::default(),
+            store_limit: None,
+            fill: None,
+            grants: None,
+            follows_writer: false,
+            relocation: None,
+            life: life::Life::default(),
+        }
+    }
+
     /// The name under which nodes keep the volume's files and its section in their configs. It is unique, and does not
     /// change when the volume is renamed, so that no file has to be moved.
     #[must_use]

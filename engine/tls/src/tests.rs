@@ -203,7 +203,7 @@ fn a_directory_is_read_as_people_save_it_and_a_bad_file_is_named() {
     assert!(error().contains(CLIENT_KEY));
     write(CLIENT_KEY, &self::key().to_pem());
     assert!(error().contains("not the certificate's"));
-    std::fs::write(dir.path().join(CLIENT_KEY), crate::text::Encoding::Little.encode(&key.to_pem())).unwrap();
+    std::fs::write(dir.path().join(CLIENT_KEY), text::Encoding::Little.encode(&key.to_pem())).unwrap();
     let (refusal, proof) =
         meet(&Identity::from_dir(dir.path()).unwrap(), &cluster.node(1, &key), Expect::Host("x"));
     assert_eq!((refusal, proof.certified.ok()), (None, Some(None)));

@@ -366,7 +366,7 @@ fn settings_change_under_load_on_every_node() {
             cluster.cli(&secondary, &words)
         };
         let done = set(&["--resync-latency", "3", "--resync-window", "8MiB"])?.ok()?;
-        ensure!(done.stdout.contains("resync-latency 3 ms, resync-window 8 MiB"), "{}", done.stdout);
+        ensure!(done.stdout.contains("resync-window 8 MiB, resync-latency 3 ms"), "{}", done.stdout);
         set(&["--resync-latency", "3"])?.ok()?;
         for node in [&primary, &secondary] {
             wait_for("the settings", FAILOVER_LIMIT, || {

@@ -174,7 +174,7 @@ macro_rules! requests {
                 };
                 // These two stand flattened in JSON.
                 let in_json = |name| match name {
-                    "spec" => crate::VolumeSpec::FIELDS.to_vec(),
+                    "spec" => crate::VolumeSpec::fields().to_vec(),
                     "new" => Self::from(VolumeCreate::default()).audited_fields(),
                     name => vec![name],
                 };

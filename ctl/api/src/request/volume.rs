@@ -45,7 +45,7 @@ pub struct VolumeCreate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
     /// Settings, sharing, clients and labels.
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "VolumeSpec::take")]
     pub spec: VolumeSpec,
     /// Names of nodes whose disks or files are overwritten, whatever they hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -146,7 +146,7 @@ pub struct VolumeSet {
     pub volume: String,
     /// What changes.
     #[command(flatten)]
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "VolumeSpec::take")]
     pub spec: VolumeSpec,
 }
 

@@ -4,7 +4,7 @@ use blkrepl_api::changes::VolumeBrief;
 use blkrepl_api::labels::Labels;
 use blkrepl_api::request::{VolumeCreate, VolumeDelete, VolumeResize};
 use blkrepl_api::storage::Room;
-use blkrepl_api::{NodeKind, NodeView, VolumeSpec, capacity, word};
+use blkrepl_api::{NodeKind, NodeView, OptionsChange, VolumeSpec, capacity, word};
 
 use super::wish::{Content, Parameters, Size};
 use super::{Storage, holders};
@@ -105,8 +105,8 @@ impl Storage {
         let mut nodes = self.admin.partial_status(&[])?.nodes;
         nodes.retain(|node| node.kind == NodeKind::Data);
         request.copies.get_or_insert(default_copies(nodes.len()));
-        request.spec.restore_after_s.get_or_insert(RESTORE_AFTER_S);
-        request.spec.follow_writer = Some(true);
+        request.spec.options.restore_after_s.get_or_insert(RESTORE_AFTER_S);
+        request.spec.options.follow_writer = Some(true);
         request.spec.labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
         let size = new.size.choose(least)?;
         let near = new.near.clone();
@@ -170,7 +170,8 @@ fn of_parameters(new: &NewVolume) -> VolumeCreate {
     let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _, via: _ } =
         new.parameters;
     let volume = new.name.clone();
-    let spec = VolumeSpec { restore_after_s, ..VolumeSpec::default() };
+    let options = OptionsChange { restore_after_s, ..OptionsChange::default() };
+    let spec = VolumeSpec { options, ..VolumeSpec::default() };
     VolumeCreate {
         volume,
         copies,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_api::Durability;
 use blkrepl_api::checksums::parse_switch;
-use blkrepl_api::spec::parse_restore_after;
+use blkrepl_api::settings::parse_restore_after;
 use blkrepl_core::types::{REPLICAS_MAX, VOLUME_SIZE_MAX};
 use blkrepl_host::config::check_name;
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
-use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView, retry};
+use blkrepl_api::{Admin, OptionsChange, Refusal, RefusalKind, VolumeSpec, VolumeView, retry};
 use blkrepl_cluster::Via;
 use blkrepl_cluster::security::Access;
 use blkrepl_host::activated::{Marks, exports};
@@ -112,14 +112,15 @@ fn undo(admin: &Admin, slot: &Slot, before: &VolumeView, purpose: &Purpose) -> R
         let (me, now) = look(admin, &slot.export)?;
         if now.id == before.id && now.grants.is_some_and(|grants| grants.hosts().eq([&*me])) {
             admin.ask(&VolumeGrant { off: true, ..grant(before) })?;
-            set_follow_writer(admin, before, before.follow_writer)?;
+            set_follow_writer(admin, before, before.options.follow_writer)?;
         }
     }
     release(admin, &slot.export)
 }
 
 fn set_follow_writer(admin: &Admin, volume: &VolumeView, is_on: bool) -> Result<(), Refusal> {
-    let spec = VolumeSpec { follow_writer: Some(is_on), ..VolumeSpec::default() };
+    let options = OptionsChange { follow_writer: Some(is_on), ..OptionsChange::default() };
+    let spec = VolumeSpec { options, ..VolumeSpec::default() };
     admin.ask(&VolumeSet { volume: volume.name.clone(), spec }).map(drop)
 }
 
@@ -264,7 +265,7 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
             _ => why,
         }
     })?;
-    if volume.grants.is_none() && !volume.follow_writer {
+    if volume.grants.is_none() && !volume.options.follow_writer {
         set_follow_writer(admin, &volume, true)?;
     }
     Ok(())

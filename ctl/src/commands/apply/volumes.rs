@@ -27,18 +27,24 @@ pub(super) fn create(draft: &mut Draft<'_>) {
     }
     for (name, volume) in wanted {
         volume.storage.keys().for_each(|node| draft.need_data_node(&["volume", name, "storage"], node));
-        let uses_pools = volume.restore_after_s > 0 || volume.copies.is_some() || !volume.storage.is_empty();
-        if uses_pools && draft.present.status.feature_level < u32::from(Level::HEALTH) {
-            let why = "`copies`, `storage` and `restore_after` work only once all nodes run this release";
+        let level = draft.present.status.feature_level;
+        let initial = Volume::default();
+        let settings = initial.settings.change_to(volume.settings).beyond(level);
+        for (key, why) in settings.into_iter().chain(initial.options.change_to(volume.options).beyond(level))
+        {
+            draft.places.wrong(&["volume", name, &key], why);
+        }
+        let uses_pools = volume.copies.is_some() || !volume.storage.is_empty();
+        if uses_pools && level < u32::from(Level::HEALTH) {
+            let why = "`copies` and `storage` work only once all nodes run this release";
             draft.places.wrong_in(&["volume", name], why);
         }
-        if volume.checksums == Some(true) && draft.present.status.feature_level < u32::from(Level::CHECKSUMS)
-        {
+        if volume.checksums == Some(true) && level < u32::from(Level::CHECKSUMS) {
             draft
                 .places
                 .wrong(&["volume", name, "checksums"], "checksums work only once all nodes run this release");
         }
-        if !volume.labels.is_empty() && draft.present.status.feature_level < u32::from(Level::MANY_VOLUMES) {
+        if !volume.labels.is_empty() && level < u32::from(Level::MANY_VOLUMES) {
             draft
                 .places
                 .wrong(&["volume", name, "labels"], "labels work only once all nodes run this release");
@@ -80,11 +86,12 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     // An older node takes the rest only in a request of its own.
     let is_old = draft.present.status.feature_level < u32::from(Level::SPECS);
     let checksums = spec.change.checksums.take().filter(|is_on| *is_on || !is_old);
-    let rest = is_old.then(|| VolumeSpec {
-        change: std::mem::take(&mut spec.change),
-        restore_after_s: spec.restore_after_s.take(),
-        ..Default::default()
-    });
+    let mut rest = VolumeSpec::default();
+    if is_old {
+        rest.change = std::mem::take(&mut spec.change);
+        rest.options = std::mem::take(&mut spec.options);
+        spec.options.sharing = rest.options.sharing.take();
+    }
     draft.step(Step::Create(VolumeCreate {
         volume: name.into(),
         size: volume.size,
@@ -97,7 +104,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         copies: volume.copies,
         ..Default::default()
     }));
-    set(draft, name, rest.unwrap_or_default());
+    set(draft, name, rest);
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
     snapshot_space::plan(draft, name, &Volume::default(), volume);
 }
@@ -180,21 +187,10 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
 
 /// The parts of the description that differ.
 fn change_of(old: &Volume, new: &Volume) -> VolumeSpec {
-    let sharing = (new.sharing != old.sharing).then_some(new.sharing);
-    let restore_after_s = (new.restore_after_s != old.restore_after_s).then_some(new.restore_after_s);
     let labels = labels::difference(&old.labels, &new.labels);
     let mut change = if new.settings == old.settings { Default::default() } else { new.settings.as_change() };
     change.checksums = new.checksums.filter(|is_on| Some(*is_on) != old.checksums);
-    let follow_writer = (new.follow_writer != old.follow_writer).then_some(new.follow_writer);
-    VolumeSpec {
-        change,
-        sharing,
-        allow: None,
-        restore_after_s,
-        follow_writer,
-        labels,
-        ..VolumeSpec::default()
-    }
+    VolumeSpec { change, options: old.options.change_to(new.options), labels, ..VolumeSpec::default() }
 }
 
 fn set(draft: &mut Draft<'_>, name: &str, spec: VolumeSpec) {

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_api::labels::Labels;
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::security::{Access, ClientRole};
-use blkrepl_api::{Durability, SettingsView, SharingWord};
+use blkrepl_api::{Durability, OptionsView, SettingsView};
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
@@ -64,9 +64,7 @@ pub(crate) struct Volume {
     pub(crate) pool: Option<String>,
     /// By node: the name of its replica's pool, or the path of its disk.
     pub(crate) storage: BTreeMap<String, String>,
-    /// 0 is never.
-    pub(crate) restore_after_s: u64,
-    pub(crate) follow_writer: bool,
+    pub(crate) options: OptionsView,
     /// Bytes; 0 is none. `None` if the file leaves it as it is, or the cluster's volume has none.
     pub(crate) snapshot_space: Option<u64>,
     /// Bytes; 0 is none. `None` if the file leaves it as it is, or the limit of the cluster's volume equals its space.
@@ -74,7 +72,6 @@ pub(crate) struct Volume {
     pub(crate) durability: Durability,
     /// `None` if the file leaves it as it is, or to the default of a new volume.
     pub(crate) checksums: Option<bool>,
-    pub(crate) sharing: SharingWord,
     pub(crate) settings: SettingsView,
     pub(crate) labels: Labels,
 }
@@ -139,13 +136,11 @@ impl Default for Volume {
             copies: None,
             pool: None,
             storage: BTreeMap::new(),
-            restore_after_s: 0,
-            follow_writer: false,
+            options: OptionsView::default(),
             snapshot_space: None,
             snapshot_limit: None,
             durability: Durability::default(),
             checksums: None,
-            sharing: SharingWord::default(),
             settings: VolumeSettings::default().into(),
             labels: Labels::new(),
         }

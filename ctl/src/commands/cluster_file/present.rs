@@ -112,16 +112,17 @@ fn mirror(view: &MirrorView, intent: &IntentView) -> Mirror {
 fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
     let place = |node: &String| intent.places.get(&view.name)?.get(node).cloned();
     let replicas = view.replicas.iter().map(|replica| (replica.node.clone(), place(&replica.node)));
-    let migrates = intent.shared_for_migration.contains(&view.name);
+    let mut options = view.options;
+    if intent.shared_for_migration.contains(&view.name) {
+        options.sharing = SharingWord::Exclusive;
+    }
     let volume = Volume {
         size: view.size,
-        follow_writer: view.follow_writer,
-        restore_after_s: view.restore_after_s.unwrap_or(0),
+        options,
         snapshot_space: intent.snapshot_space.get(&view.name).copied(),
         snapshot_limit: intent.snapshot_limit.get(&view.name).copied(),
         durability: view.durability,
         checksums: Some(view.checksums),
-        sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
         settings: view.settings.unwrap_or_else(|| Volume::default().settings),
         labels: view.labels.clone(),
         ..Volume::default()

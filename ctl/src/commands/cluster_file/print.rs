@@ -2,7 +2,6 @@
 //! changes only if the setup does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use blkrepl_api::checksums::switch_word;
 use blkrepl_api::security::Access;
@@ -130,7 +129,7 @@ fn volume(volume: &Volume) -> String {
 }
 
 /// Every key of a volume's table.
-pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
+pub(super) fn volume_keys(volume: &Volume) -> Vec<(String, Value)> {
     // The pattern has no `..`, so that a new field causes a compile error here.
     let Volume {
         size,
@@ -138,38 +137,37 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         copies,
         pool,
         storage,
-        restore_after_s,
-        follow_writer,
+        options,
         snapshot_space,
         snapshot_limit,
         durability,
         checksums,
-        sharing,
         settings,
         labels,
     } = volume;
-    let time = |ms| Value::from(humantime::format_duration(Duration::from_millis(ms)).to_string());
     let space = |size| if size == 0 { "none".into() } else { exact_size(size) };
-    vec![
-        ("size", exact_size(*size).into()),
-        ("replicas", replicas.clone().into()),
-        ("copies", i64::from(copies.unwrap_or(0)).into()),
-        ("pool", pool.clone().unwrap_or_default().into()),
-        ("storage", storage.clone().into()),
-        ("restore_after", time(restore_after_s.saturating_mul(1000))),
-        ("follow_writer", switch_word(*follow_writer).into()),
-        ("snapshot_space", snapshot_space.map(space).unwrap_or_default().into()),
-        ("snapshot_limit", snapshot_limit.map(space).unwrap_or_default().into()),
-        ("durability", word(durability).into()),
-        ("checksums", checksums.map(switch_word).unwrap_or_default().into()),
-        ("sharing", word(sharing).into()),
-        ("peer_timeout", time(settings.peer_timeout_ms)),
-        ("disk_timeout", time(settings.disk_timeout_ms)),
-        ("intent_regions", settings.intent_regions_max.into()),
-        ("resync_window", exact_size(settings.resync_window_bytes.into()).into()),
-        ("resync_latency", time(settings.resync_latency_ms)),
-        ("labels", labels.clone().into()),
-    ]
+    let key = |key: &str, value: Value| (key.to_owned(), value);
+    let of_table = |(key, text): (String, String)| (key, text.parse().map_or(text.into(), Value::Integer));
+    let mut keys = vec![
+        key("size", exact_size(*size).into()),
+        key("replicas", replicas.clone().into()),
+        key("copies", i64::from(copies.unwrap_or(0)).into()),
+        key("pool", pool.clone().unwrap_or_default().into()),
+        key("storage", storage.clone().into()),
+    ];
+    // Exports lie under version control, so an upgrade must not move a line.
+    let (sharing, others): (Vec<_>, Vec<_>) =
+        options.keys().into_iter().partition(|(key, _)| key == "sharing");
+    keys.extend(others.into_iter().map(of_table));
+    keys.extend([
+        key("snapshot_space", snapshot_space.map(space).unwrap_or_default().into()),
+        key("snapshot_limit", snapshot_limit.map(space).unwrap_or_default().into()),
+        key("durability", word(durability).into()),
+        key("checksums", checksums.map(switch_word).unwrap_or_default().into()),
+    ]);
+    keys.extend(sharing.into_iter().chain(settings.keys()).map(of_table));
+    keys.push(key("labels", labels.clone().into()));
+    keys
 }
 
 fn service(service: &Service) -> String {

@@ -12,11 +12,8 @@ use blkrepl_api::labels::{self, Labels};
 use blkrepl_api::plans::{Cycle, PlanSpec};
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::{parse_grants, parse_role};
-use blkrepl_api::settings::{parse_regions, parse_window};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::spec::parse_restore_after;
 use blkrepl_api::storage::{parse_overbook, parse_percent};
-use blkrepl_api::time::millis;
 use blkrepl_cluster::health::{About, FindingKind, Nature};
 use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
@@ -166,13 +163,6 @@ pub(super) fn names(value: &Value) -> anyhow::Result<Vec<String>> {
     Ok(names.filter(|name| !name.is_empty()).map(str::to_owned).collect())
 }
 
-/// A time in milliseconds. A bare number is refused: `volume set` counts milliseconds, and a service seconds.
-fn time(value: &Value) -> anyhow::Result<u64> {
-    let has_unit = text(value).parse::<f64>().is_err();
-    let ms = if has_unit { millis(0..=u64::MAX)(&text(value)).ok() } else { None };
-    ms.context("write a time with its unit, such as \"500ms\" or \"2s\"")
-}
-
 fn one_of<T: DeserializeOwned>(value: &Value, words: &str) -> anyhow::Result<T> {
     Value::from(text(value).to_lowercase()).try_into().map_err(|_| anyhow!("write {words}"))
 }
@@ -314,23 +304,19 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
                     volume.storage.insert(node.clone(), place);
                 }
             }
-            "restore_after" => volume.restore_after_s = parse_restore_after(&text(value))?,
-            "follow_writer" => volume.follow_writer = parse_switch(&text(value))?,
             "snapshot_space" => volume.snapshot_space = Some(parse_snapshot_space(&text(value))?),
             "snapshot_limit" => volume.snapshot_limit = Some(parse_snapshot_space(&text(value))?),
             "durability" => volume.durability = one_of(value, "\"flush\" or \"always\"")?,
             "checksums" => volume.checksums = Some(parse_switch(&text(value))?),
-            "sharing" => volume.sharing = one_of(value, "\"exclusive\" or \"shared\"")?,
-            "peer_timeout" => volume.settings.peer_timeout_ms = time(value)?,
-            "disk_timeout" => volume.settings.disk_timeout_ms = time(value)?,
-            "intent_regions" => volume.settings.intent_regions_max = parse_regions(&text(value))?,
-            "resync_window" => volume.settings.resync_window_bytes = parse_window(&text(value))?,
-            "resync_latency" => volume.settings.resync_latency_ms = time(value)?,
             "labels" => {
                 read_labels(&mut volume.labels, "", value)?;
                 labels::check(&volume.labels)?;
             }
-            _ => bail!(unknown(volume_keys(volume).into_iter().map(|(key, _)| key))),
+            _ => {
+                let text = text(value);
+                let is_known = volume.settings.set_key(key, &text)? || volume.options.set_key(key, &text)?;
+                ensure!(is_known, unknown(volume_keys(volume).into_iter().map(|(key, _)| key)));
+            }
         }
         Ok(())
     })

@@ -226,35 +226,12 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
         settings.intent_regions_max = VolumeSettings::default().intent_regions_max;
     }
     let record = VolumeRecord {
-        id: new.id,
-        name: new.name,
-        geometry: new.geometry.with_store(None),
         settings,
         replicas,
         slots_used,
-        epoch: Epoch(1),
-        reign: Reign(1),
-        primary: Some(new.first),
-        primary_last: Some(new.first),
-        demoted: false,
-        in_sync: vec![new.first],
-        continued_from: Vec::new(),
-        lineage: new.lineage,
-        history: Vec::new(),
-        index,
-        shared: false,
-        attached: None,
-        evicted: None,
         tenure: (state.level >= Level::TENURES).then(|| Tenure::first(None)),
         home: new.home,
-        formerly: None,
-        labels: Default::default(),
-        store_limit: None,
-        grants: None,
-        follows_writer: false,
-        life: Default::default(),
-        relocation: None,
-        fill: None,
+        ..VolumeRecord::new(new.id, new.name, new.geometry.with_store(None), new.first, new.lineage, index)
     };
     state.volumes.insert(record.id, record);
     Ok(Some(Epoch(1)))

@@ -36,6 +36,23 @@ pub enum PlacementOp {
     },
 }
 
+impl PlacementOp {
+    /// The feature level that the operation needs.
+    pub(crate) fn level(&self) -> Level {
+        match self {
+            Self::Zone(..) | Self::FollowWriter(..) | Self::Relocate { .. } => Level::FLEET,
+        }
+    }
+
+    /// True if the operation sets an option of a volume, and so may be committed together with its other settings.
+    pub(crate) fn describes_a_volume(&self) -> bool {
+        match self {
+            Self::FollowWriter(..) => true,
+            Self::Zone(..) | Self::Relocate { .. } => false,
+        }
+    }
+}
+
 /// A replica that is to go once a new one is in sync. The removal of any replica ends the relocation, so that it never
 /// leaves fewer copies than an operator has counted on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::request::VolumeCreate;
-use blkrepl_api::{Refusal, SettingsView, SharingWord, VolumeSpec};
+use blkrepl_api::{OptionsChange, Refusal, SettingsView, SharingWord, VolumeSpec};
 use blkrepl_cluster::mirrors::{Mirror, OFFER_LABEL, OutlinedVolume};
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
@@ -81,7 +81,10 @@ fn request(
         checksums: Some(model.settings.checksums),
         spec: VolumeSpec {
             change: SettingsView::from(model.settings).as_change(),
-            sharing: model.shared.then_some(SharingWord::Shared),
+            options: OptionsChange {
+                sharing: model.shared.then_some(SharingWord::Shared),
+                ..Default::default()
+            },
             ..VolumeSpec::default()
         },
         pool: pool.map(Into::into),

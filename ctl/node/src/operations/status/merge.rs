@@ -15,7 +15,7 @@ use blkrepl_api::services::ServiceView;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::storage::{PlaceView, StorageView};
 use blkrepl_api::{
-    GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
+    GrowthView, NodeView, OptionsView, ReplicaView, ResyncView, ResyncWaitView, StatusView, VolumeView,
 };
 use blkrepl_cluster::health::{FindingKey, FindingKind, Subject};
 use blkrepl_cluster::security::Security;
@@ -168,10 +168,8 @@ impl Gathered<'_> {
             durability: v.settings.durability,
             checksums: v.settings.checksums,
             settings: Some(v.settings.into()),
-            sharing: if v.shared { SharingWord::Shared } else { SharingWord::Exclusive },
-            restore_after_s: self.state.pools.restores.get(&v.id).map(|restore| restore.after_s),
+            options: OptionsView::of(self.state, v),
             attached: v.holder().map(str::to_owned),
-            follow_writer: v.follows_writer,
             tenure: v.grants.as_ref().and_then(|_| v.tenure.clone()),
             life: v.life.clone(),
             relocation: v.relocation.map(|it| [it.from, it.to].map(|node| self.state.node_label(node))),

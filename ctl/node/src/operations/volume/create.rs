@@ -125,7 +125,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         _ => refusal,
     })?;
     let mut text = format!("volume {} is created{}", wanted.volume, plan.remarks);
-    if wanted.spec.sharing == Some(SharingWord::Shared) {
+    if wanted.spec.options.sharing == Some(SharingWord::Shared) {
         text += &format!("; volume {} is shared: any number of client hosts may write to it", wanted.volume);
     }
     Ok(done(&ops.cluster, plan.new.id, with_service_note(text, is_served)))

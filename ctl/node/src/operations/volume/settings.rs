@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use blkrepl_api::checksums::{blocks, switch_word};
 use blkrepl_api::events::EventKind;
-use blkrepl_api::overview::words::span;
 use blkrepl_api::request::VolumeSet;
 use blkrepl_api::security::grants;
-use blkrepl_api::{Done, Refusal, RefusalKind, SettingsView, SharingWord, VolumeSpec, labels};
+use blkrepl_api::{Done, OptionsView, Refusal, RefusalKind, SettingsView, SharingWord, VolumeSpec, labels};
 use blkrepl_cluster::mirrors::OFFER_LABEL;
 use blkrepl_cluster::{ClusterOp, VolumeRecord};
 
@@ -30,6 +29,7 @@ pub(crate) async fn set(
         spec::check_not_offered(&state, name, spec)?;
     }
     let volume = old.id;
+    let had = OptionsView::of(&state, old);
     let settings = spec.change.of(old.settings);
     let change = ClusterOp::ChangeSettings { volume, expected_epoch: old.epoch, settings };
     let mut parts = Vec::from_iter((settings != old.settings).then_some(change));
@@ -38,7 +38,7 @@ pub(crate) async fn set(
     if old.settings.checksums && !settings.checksums {
         check_no_bad_blocks(ops, old).await?;
     }
-    if old.shared && spec.sharing == Some(SharingWord::Exclusive) {
+    if old.shared && spec.options.sharing == Some(SharingWord::Exclusive) {
         clients::check_alone(&ops.cluster, old).await?;
     }
     if parts.is_empty() {
@@ -46,7 +46,7 @@ pub(crate) async fn set(
     }
     ops.cluster.submit_together(parts).await?;
     let state = ops.state();
-    let told = tell(spec, old, state.volumes.get(&volume).unwrap_or(old));
+    let told = tell(spec, had, old, state.volumes.get(&volume).unwrap_or(old));
     for (kind, text) in told.iter().filter_map(|(kind, text)| Some((kind.clone()?, text))) {
         ops.events.record(Some(name), NewEvent::new(kind, text.clone()));
     }
@@ -58,7 +58,12 @@ pub(crate) async fn set(
 }
 
 /// A sentence for each part of a change, with the kind of its event if it gets one.
-fn tell(spec: &VolumeSpec, old: &VolumeRecord, new: &VolumeRecord) -> Vec<(Option<EventKind>, String)> {
+fn tell(
+    spec: &VolumeSpec,
+    had: OptionsView,
+    old: &VolumeRecord,
+    new: &VolumeRecord,
+) -> Vec<(Option<EventKind>, String)> {
     let name = &old.name;
     let mut told = Vec::new();
     if new.settings != old.settings {
@@ -73,29 +78,10 @@ fn tell(spec: &VolumeSpec, old: &VolumeRecord, new: &VolumeRecord) -> Vec<(Optio
         }
         told.push((Some(EventKind::SettingsChanged), text));
     }
-    told.extend(spec.sharing.map(|sharing| {
-        let text = match sharing {
-            SharingWord::Shared => "shared: any number of client hosts may write to it",
-            SharingWord::Exclusive => "exclusive: one client host at a time may be attached",
-        };
-        ((new.shared != old.shared).then_some(EventKind::SharingChanged), format!("volume {name} is {text}"))
-    }));
+    told.extend(spec.options.told(name, had));
     told.extend(
         spec.allow.iter().map(|clients| (None, format!("clients of volume {name}: {}", grants(clients)))),
     );
-    told.extend(spec.restore_after_s.map(|seconds| {
-        let text = match seconds {
-            0 => format!("the copies of volume {name} stay where they are, however long a node is away"),
-            _ => format!(
-                "a copy of volume {name} is restored on another node once its node is away for {}",
-                span(seconds)
-            ),
-        };
-        (Some(EventKind::SettingsChanged), text)
-    }));
-    told.extend(spec.follow_writer.map(|is_on| {
-        (Some(EventKind::SettingsChanged), format!("volume {name} has follow-writer {}", switch_word(is_on)))
-    }));
     told.extend(spec.owner.iter().map(|owner| (None, format!("owner of volume {name}: {owner}"))));
     if !spec.labels.is_empty() {
         let has = if new.labels.is_empty() {

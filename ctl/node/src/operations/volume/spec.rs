@@ -1,11 +1,9 @@
 //! Turns the description of a volume into the operations that the cluster commits together.
 
-use blkrepl_api::{Refusal, SharingWord, VolumeSpec};
+use blkrepl_api::{OptionsView, Refusal, VolumeSpec};
 use blkrepl_cluster::labels::LabelOp;
 use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::mirrors::{Mirror, OFFER_LABEL};
-use blkrepl_cluster::placement::PlacementOp;
-use blkrepl_cluster::pools::PoolOp;
 use blkrepl_cluster::security::SecurityOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::VolumeId;
@@ -33,29 +31,20 @@ pub(super) async fn parts(
     volume: VolumeId,
     spec: &VolumeSpec,
 ) -> Result<Vec<ClusterOp>, Refusal> {
-    let VolumeSpec { change, sharing, allow, restore_after_s, follow_writer, owner, labels } = spec.clone();
+    let VolumeSpec { change, options, allow, owner, labels } = spec.clone();
     let state = ops.state();
-    let mut parts = Vec::new();
+    let level = state.level.into();
+    if let Some((_, why)) = change.beyond(level).into_iter().chain(options.beyond(level)).next() {
+        return Err(why);
+    }
     if change.checksums == Some(true) {
         check_level(&state, Level::CHECKSUMS, "keep checksums")?;
     }
-    let is_shared = state.volumes.get(&volume).is_some_and(|record| record.shared);
-    let shared = sharing.map(|sharing| sharing == SharingWord::Shared).filter(|shared| *shared != is_shared);
-    parts.extend(shared.map(|shared| ClusterOp::Share { volume, shared }));
+    let has = state.volumes.get(&volume).map(|record| OptionsView::of(&state, record));
+    let mut parts = options.operations(volume, has.unwrap_or_default());
     if let Some(clients) = allow {
         certificates::check_clients(ops, clients.keys()).await?;
         parts.push(ClusterOp::Security(SecurityOp::Allow { volume, clients }));
-    }
-    if let Some(seconds) = restore_after_s {
-        check_level(&state, Level::HEALTH, "restore copies")?;
-        parts.push(ClusterOp::Pool(PoolOp::RestoreAfter {
-            volume,
-            seconds: (seconds > 0).then_some(seconds),
-        }));
-    }
-    if let Some(is_on) = follow_writer {
-        check_level(&state, Level::FLEET, "let a primary follow its writer")?;
-        parts.push(ClusterOp::Placement(PlacementOp::FollowWriter(volume, is_on)));
     }
     if let Some(owner) = owner {
         check_level(&state, Level::FLEET, "record the owner of a volume")?;

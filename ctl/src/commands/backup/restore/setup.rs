@@ -5,9 +5,8 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::services::ServiceAction;
-use blkrepl_api::{NodeKind, SettingsView, StatusView, labels, request};
+use blkrepl_api::{NodeKind, OptionsView, StatusView, labels, request};
 use blkrepl_cluster::Level;
-use blkrepl_core::types::VolumeSettings;
 use blkrepl_transfer::retold;
 use toml::Value;
 
@@ -39,11 +38,8 @@ impl Restore<'_> {
             return;
         }
         let spec = &mut wanted.spec;
-        let settings = spec.change.of(old.settings.as_change().of(VolumeSettings::default()));
-        spec.change = SettingsView::from(settings).as_change();
-        spec.sharing.get_or_insert(old.sharing);
-        spec.follow_writer = spec.follow_writer.or(old.follow_writer.then_some(true));
-        spec.restore_after_s.get_or_insert(old.restore_after_s);
+        spec.change.fill_from(old.settings.as_change());
+        spec.options.fill_from(OptionsView::default().change_to(old.options));
         old.labels
             .iter()
             .for_each(|(key, value)| _ = spec.labels.entry(key.clone()).or_insert(Some(value.clone())));

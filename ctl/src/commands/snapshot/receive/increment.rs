@@ -109,7 +109,7 @@ fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointVie
             format!("volume {volume} has {has} and cannot shrink to the {had} of {name}; use a new volume");
         return Err(Refusal::invalid(text).into());
     }
-    if view.sharing == SharingWord::Shared {
+    if view.options.sharing == SharingWord::Shared {
         let text =
             format!("any host may write to {volume}; run `blkrepl volume set {volume} --sharing exclusive`");
         return Err(RefusalKind::InUse.with(text).into());

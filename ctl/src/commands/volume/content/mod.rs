@@ -145,7 +145,7 @@ impl ContentArgs {
 fn check_wish(wanted: &VolumeCreate, kind: FileSystem) -> Result<(), Refusal> {
     let word = kind.word();
     let least = kind.size_min();
-    if wanted.spec.sharing == Some(SharingWord::Shared) {
+    if wanted.spec.options.sharing == Some(SharingWord::Shared) {
         return Err(Refusal::invalid(format!(
             "{word} is destroyed if several hosts share it; leave --sharing out"
         )));
@@ -171,7 +171,7 @@ fn existing<'s>(status: &'s StatusView, wanted: &VolumeCreate) -> Result<Option<
     let why = match (service, volume.attached.as_ref().filter(|host| *host != asked)) {
         (Some(service), _) => format!("service {} uses it", service.name),
         (_, Some(host)) => format!("{host} uses it"),
-        _ if volume.sharing == SharingWord::Shared => "it is shared".into(),
+        _ if volume.options.sharing == SharingWord::Shared => "it is shared".into(),
         _ if volume.size != wanted.size => format!("it has {}", bytes(volume.size)),
         _ if let Some(why) = volume.unfinished() => return Err(RefusalKind::Exists.with(why.text)),
         _ => return wanted.check_same(volume).map(|()| Some(volume)),
