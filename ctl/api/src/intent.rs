@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::notify::Settings;
-use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
+use blkrepl_cluster::pools::{Backing, Location, PoolLimits};
 use serde::{Deserialize, Serialize};
 
 use crate::plans::PlanSpec;
@@ -63,11 +63,11 @@ impl IntentView {
             }
         }
         let places = state.pools.placed.iter().filter_map(|(id, placement)| {
-            let sites = placement.sites.iter().map(|(node, site)| {
-                let (Site::Pool { name: place, .. } | Site::Disk(place)) = site;
+            let locations = placement.locations.iter().map(|(node, location)| {
+                let (Location::Pool { name: place, .. } | Location::Disk(place)) = location;
                 (state.node_label(*node), place.clone())
             });
-            Some((state.volumes.get(id)?.name.clone(), sites.collect()))
+            Some((state.volumes.get(id)?.name.clone(), locations.collect()))
         });
         let has_limits = state.level >= blkrepl_cluster::Level::STORE_2;
         let limits = state.volumes.values().filter_map(|volume| {

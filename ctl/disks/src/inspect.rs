@@ -391,7 +391,7 @@ mod tests {
             lineage: LineageId(9),
             adopted: false,
             home: None,
-            sites: Default::default(),
+            locations: Default::default(),
             known: None,
         };
         let me = Member { node: NodeId(1), incarnation: Incarnation { boot: 1, nonce: 1 } };

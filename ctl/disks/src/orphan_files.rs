@@ -145,7 +145,7 @@ mod tests {
             lineage: LineageId(9),
             adopted: false,
             home: None,
-            sites: Default::default(),
+            locations: Default::default(),
             known: None,
         }
     }

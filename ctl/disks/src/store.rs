@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use blkrepl_api::size::bytes;
 use blkrepl_cluster::pools::Backing;
 use blkrepl_core::types::STORE_UNIT;
-use blkrepl_storage::{STORE_HEADER_LEN, StoreSite, content, durable};
+use blkrepl_storage::{STORE_HEADER_LEN, StoreBacking, content, durable};
 use serde::{Deserialize, Serialize};
 
 use crate::error::FilesError;
 use crate::paths::{Sought, is_block_device, is_same};
 use crate::place::store::is_store;
 use crate::place::{Neighbours, Place};
-use crate::pool::SitedReplica;
+use crate::pool::LocatedReplica;
 use crate::{files, inspect};
 
 /// The bitmaps of a store take less than this share of its size.
@@ -86,15 +86,15 @@ fn size_within(len: u64) -> u64 {
 pub struct StoreLocation {
     place: Place,
     /// The replica, if it and its store are in a pool.
-    pooled: Option<SitedReplica>,
+    pooled: Option<LocatedReplica>,
     neighbours: Neighbours,
 }
 
 impl StoreLocation {
-    /// The store of the replica at `place`. `sited`: the replica's site, if a command has placed it.
-    pub fn new(place: Place, sited: Option<SitedReplica>, neighbours: Neighbours) -> Self {
-        let is_there = |sited: &SitedReplica| is_same(&sited.path(), &place.paths.data);
-        let pooled = sited.filter(|sited| sited.site.pool().is_some() && place.store.is_none());
+    /// The store of the replica at `place`. `located`: the replica's location, if a command has placed it.
+    pub fn new(place: Place, located: Option<LocatedReplica>, neighbours: Neighbours) -> Self {
+        let is_there = |located: &LocatedReplica| is_same(&located.path(), &place.paths.data);
+        let pooled = located.filter(|located| located.location.pool().is_some() && place.store.is_none());
         Self { pooled: pooled.filter(is_there), place, neighbours }
     }
 
@@ -103,8 +103,8 @@ impl StoreLocation {
         self.pooled.is_some()
     }
 
-    fn on_lvm(&self) -> Option<&SitedReplica> {
-        self.pooled.as_ref().filter(|replica| replica.site.is_lvm())
+    fn on_lvm(&self) -> Option<&LocatedReplica> {
+        self.pooled.as_ref().filter(|replica| replica.location.is_lvm())
     }
 
     /// Measures the room for the store. `replica_size`: the size of the volume if its replica is not made yet, else 0.
@@ -200,7 +200,7 @@ impl StoreLocation {
             return replica.provide_store(len);
         }
         self.check_free()?;
-        if let Some(Backing::Dir(dir)) = self.pooled.as_ref().and_then(|replica| replica.site.backing()) {
+        if let Some(Backing::Dir(dir)) = self.pooled.as_ref().and_then(|replica| replica.location.backing()) {
             return crate::pool::check_mounted(dir);
         }
         let path = self.path();
@@ -209,9 +209,9 @@ impl StoreLocation {
     }
 }
 
-impl StoreSite for StoreLocation {
+impl StoreBacking for StoreLocation {
     fn path(&self) -> PathBuf {
-        self.on_lvm().map_or_else(|| self.place.store_path(), SitedReplica::store_path)
+        self.on_lvm().map_or_else(|| self.place.store_path(), LocatedReplica::store_path)
     }
 
     fn is_apart(&self) -> bool {
@@ -246,7 +246,7 @@ fn cannot_read(path: &Path, error: &io::Error) -> FilesError {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::pools::Site;
+    use blkrepl_cluster::pools::Location;
     use blkrepl_core::types::{NodeId, VolumeId};
     use blkrepl_host::config::{self, NodeConfig};
 
@@ -263,19 +263,25 @@ mod tests {
 
     #[test]
     fn a_store_lies_with_its_replica_unless_node_toml_names_a_place() {
-        let path = |sections: &str, site: Option<Site>| {
+        let path = |sections: &str, location: Option<Location>| {
             let config = config(Path::new("/n1"), sections);
             let volume = VolumeId(7 << 96);
-            let sited = site.map(|site| SitedReplica { volume, node: NodeId(1), home: "db".into(), site });
-            let used = sited.as_ref().filter(|sited| sited.overruled_by(&config).is_none());
-            let place = used.map_or_else(|| Place::of(&config, "db", volume), |sited| sited.place(&config));
-            StoreLocation::new(place, sited, Neighbours::default()).path().display().to_string()
+            let located = location.map(|location| LocatedReplica {
+                volume,
+                node: NodeId(1),
+                home: "db".into(),
+                location,
+            });
+            let used = located.as_ref().filter(|located| located.overruled_by(&config).is_none());
+            let place =
+                used.map_or_else(|| Place::of(&config, "db", volume), |located| located.place(&config));
+            StoreLocation::new(place, located, Neighbours::default()).path().display().to_string()
         };
-        let pool = |backing| Some(Site::Pool { name: "fast".into(), backing });
+        let pool = |backing| Some(Location::Pool { name: "fast".into(), backing });
         let lvm = || pool(Backing::Lvm { group: "vg0".into(), thin: None });
         assert_eq!(path("", None), "/n1/db.store");
-        assert_eq!(path("", Some(Site::Disk("/srv/vm.img".into()))), "/srv/vm.img.store");
-        assert_eq!(path("", Some(Site::Disk("/dev/absent".into()))), "/n1/db.store");
+        assert_eq!(path("", Some(Location::Disk("/srv/vm.img".into()))), "/srv/vm.img.store");
+        assert_eq!(path("", Some(Location::Disk("/dev/absent".into()))), "/n1/db.store");
         assert_eq!(path("", pool(Backing::Dir("/srv".into()))), "/srv/blkrepl-db-00000007-1.store");
         assert_eq!(path("", lvm()), "/dev/vg0/blkrepl-db-00000007-1-store");
         assert_eq!(path("[volume.db]\ndata = '/srv/a.data'", lvm()), "/srv/a.store");

@@ -287,7 +287,7 @@ fn start_tasks(
     tasks.spawn(follow(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments)));
     tasks.spawn(Arc::clone(volumes).await_room());
     tasks.spawn(Arc::clone(volumes).await_stores());
-    tasks.spawn(Arc::clone(volumes).follow_sites());
+    tasks.spawn(Arc::clone(volumes).follow_locations());
     tasks.spawn(Arc::clone(volumes).follow_capacity());
     tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));
     tasks.spawn(reservation::sweep(Arc::clone(operations)));

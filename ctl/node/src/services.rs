@@ -17,7 +17,7 @@ use blkrepl_host::config::services::ServicesConfig;
 use blkrepl_host::node_dir::holder;
 use blkrepl_host::{sandbox, task};
 use blkrepl_raft::{SubmitError, boot_time};
-use blkrepl_supervisor::exchange::{Exchange, LOCK_FILE, NodeSite, Order, Orders, RunRecord, Served};
+use blkrepl_supervisor::exchange::{Exchange, LOCK_FILE, Order, Orders, OwnNode, RunRecord, Served};
 use blkrepl_supervisor::{TICK, has_time_to_start, watchdog};
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
@@ -67,7 +67,7 @@ pub(crate) async fn follow(
         trouble = now;
         tokio::select! {
             () = tokio::time::sleep(TICK), if turn != Ok(false) => {}
-            () = tokio::time::sleep(WATCHDOG_INTERVAL), if agent.site.watchdog.is_some() => {}
+            () = tokio::time::sleep(WATCHDOG_INTERVAL), if agent.own_node.watchdog.is_some() => {}
             Ok(()) = states.changed() => {}
             Ok(()) = leaving.changed() => {}
             Ok(()) = configs.changed() => {}
@@ -100,8 +100,8 @@ struct Agent {
     events: Arc<EventLog>,
     operations: Arc<Operations>,
     exchange: Exchange,
-    site: NodeSite,
-    /// The section `[services]` that `site` and `is_able` follow from.
+    own_node: OwnNode,
+    /// The section `[services]` that `own_node` and `is_able` follow from.
     configured: Option<ServicesConfig>,
     /// The node's config allows services, and the node has the privileges to run them.
     is_able: bool,
@@ -138,7 +138,7 @@ impl Agent {
     fn new(cluster: Arc<Cluster>, events: Arc<EventLog>, operations: Arc<Operations>) -> Self {
         let config = &cluster.config;
         let exchange = Exchange::of(&cluster.config);
-        let site = NodeSite {
+        let own_node = OwnNode {
             node: config.name.clone(),
             // Read the path once, at the start: after a package upgrade, `/proc/self/exe` names the deleted file.
             program: std::env::current_exe().unwrap_or_else(|_| "blkrepl".into()),
@@ -150,7 +150,7 @@ impl Agent {
             events,
             operations,
             exchange,
-            site,
+            own_node,
             configured: None,
             is_able: false,
             no_watchdog: None,
@@ -172,7 +172,7 @@ impl Agent {
         self.configured = section.cloned();
         // If the section is gone, keep its watchdog for a run that was assigned in the same moment.
         if let Some(section) = section {
-            self.site.watchdog.clone_from(&section.watchdog);
+            self.own_node.watchdog.clone_from(&section.watchdog);
         }
         let tell =
             |error: &anyhow::Error| tracing::error!("this node runs no services; they need root: {error:#}");
@@ -214,7 +214,7 @@ impl Agent {
         {
             let runs =
                 mine.iter().map(|(name, service, run)| self.order(&state, name, service, run)).collect();
-            let orders = Orders { site: self.site.clone(), until, runs };
+            let orders = Orders { own_node: self.own_node.clone(), until, runs };
             let recorded: BTreeSet<_> = records.iter().map(|record| record.order.run).collect();
             let is_new = |order: &Order| !recorded.contains(&order.run);
             is_needed |= orders.runs.iter().any(is_new) && has_time_to_start(until);
@@ -239,7 +239,7 @@ impl Agent {
         let by = self.cluster.me();
         let services = &state.services;
         let is_idle = services.runs_on(by.node).next().is_none();
-        let path = self.site.watchdog.as_deref();
+        let path = self.own_node.watchdog.as_deref();
         if is_idle && self.is_able && holder(self.exchange.dir(), LOCK_FILE).is_none() {
             let now = path.and_then(|path| watchdog::check_free(path).err()).map(|why| format!("{why:#}"));
             if let Some(why) = now.as_ref()
@@ -354,7 +354,7 @@ impl Agent {
         if is_early || holder(self.exchange.dir(), LOCK_FILE).is_some() {
             return Ok(());
         }
-        let mut command = std::process::Command::new(&self.site.program);
+        let mut command = std::process::Command::new(&self.own_node.program);
         command.arg("supervise").arg(self.exchange.dir());
         if sandbox::needs_systemd() {
             // The child exits once the supervisor runs. From then on the supervisor's lock shows that it is alive.

@@ -6,7 +6,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_node::init;
 use blkrepl_node::setup::again::{self, Wanted};
-use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
+use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, NodeLayout};
 use clap::Args;
 use serde_json::json;
 
@@ -66,7 +66,7 @@ impl InitArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let file = self.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT));
         if let Some(listen) = &self.listen {
-            let site = Site {
+            let layout = NodeLayout {
                 listen,
                 advertise: self.advertise.as_deref(),
                 second: self.second.as_deref(),
@@ -76,10 +76,12 @@ impl InitArgs {
             };
             let extras = Extras { services: self.services, start: self.start };
             let name = self.name.as_deref();
-            let found =
-                self.if_missing.then(|| again::existing(&site, &Wanted::First(name), extras)).transpose()?;
+            let found = self
+                .if_missing
+                .then(|| again::existing(&layout, &Wanted::First(name), extras))
+                .transpose()?;
             let made =
-                found.flatten().map_or_else(|| extras.around(file, || setup::alone(&site, name)), Ok)?;
+                found.flatten().map_or_else(|| extras.around(file, || setup::alone(&layout, name)), Ok)?;
             return invocation.print(&made, || made.text.clone());
         }
         let config = config::load(file)?;

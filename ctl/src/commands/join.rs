@@ -7,7 +7,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::config::CONFIG_DEFAULT;
 use blkrepl_host::log;
 use blkrepl_node::setup::again::{self, Wanted};
-use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
+use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, NodeLayout};
 use blkrepl_raft::join::Token;
 use clap::Args;
 
@@ -79,7 +79,7 @@ impl JoinArgs {
         let token = self.token.clone().map_or_else(|| setup::token_in(self.token_file.as_deref()), Ok);
         let listen = self.listen.as_deref().unwrap_or_default();
         let advertise = self.advertise.as_deref();
-        let site = Site {
+        let layout = NodeLayout {
             listen,
             advertise,
             second: self.second.as_deref(),
@@ -91,7 +91,7 @@ impl JoinArgs {
         let extras = Extras { services: self.services, start: self.start };
         if self.if_missing
             && !token.as_ref().is_ok_and(|token| token.rejoins.is_some())
-            && let Some(found) = again::existing(&site, &Wanted::Joined(token.as_ref().ok()), extras)?
+            && let Some(found) = again::existing(&layout, &Wanted::Joined(token.as_ref().ok()), extras)?
         {
             return invocation.print(&found, || found.text.clone());
         }
@@ -101,11 +101,12 @@ impl JoinArgs {
             _ if self.services && token.kind == NodeKind::Witness => {
                 wrong("--services is for a data node, and this token is for a witness\n")
             }
-            Some(starts) => extras
-                .around(&self.config, || setup::rejoin(&token, starts, &site, self.compare, key.as_ref()))?,
+            Some(starts) => extras.around(&self.config, || {
+                setup::rejoin(&token, starts, &layout, self.compare, key.as_ref())
+            })?,
             None if self.listen.is_none() => wrong("a new node needs its address: --listen <ADDRESS>\n"),
             None if self.compare => wrong("--compare is for a token of `blkrepl node rejoin`\n"),
-            None => extras.around(&self.config, || setup::join(&token, &site, key.as_ref()))?,
+            None => extras.around(&self.config, || setup::join(&token, &layout, key.as_ref()))?,
         };
         invocation.print(&made, || made.text.clone())
     }

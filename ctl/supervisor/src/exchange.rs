@@ -29,7 +29,8 @@ pub const LOCK_FILE: &str = "supervisor.pid";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orders {
     /// The node's name, paths and watchdog.
-    pub site: NodeSite,
+    #[serde(rename = "site")]
+    pub own_node: OwnNode,
     /// The end of the service lease of these runs, by CLOCK_BOOTTIME.
     pub until: Nanos,
     /// The runs that cluster state gives to the node.
@@ -38,7 +39,7 @@ pub struct Orders {
 
 /// What the supervisor needs to know of its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeSite {
+pub struct OwnNode {
     /// The node's name.
     pub node: String,
     /// The path of the `blkrepl` binary.

@@ -16,7 +16,7 @@ use blkrepl_cluster::service::{Phase, Progress, ServiceSpec, base_name};
 use blkrepl_host::child;
 
 use crate::cgroup::Cgroup;
-use crate::exchange::{NodeSite, Order, RunRecord};
+use crate::exchange::{Order, OwnNode, RunRecord};
 use crate::{TICK, paths};
 
 /// The control group of short commands, below that of the run.
@@ -34,7 +34,7 @@ const KEPT_LINES_MAX: usize = 2;
 pub(super) struct Job {
     /// The order as it was first given.
     first: Order,
-    pub(super) site: NodeSite,
+    pub(super) own_node: OwnNode,
     /// The run's control group. It is created before the run first changes anything on this machine.
     pub(super) cgroup: Cgroup,
     shared: Mutex<JobState>,
@@ -92,7 +92,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Job {
-    pub(super) fn new(RunRecord { order, progress }: RunRecord, site: NodeSite, cgroup: Cgroup) -> Self {
+    pub(super) fn new(RunRecord { order, progress }: RunRecord, own_node: OwnNode, cgroup: Cgroup) -> Self {
         let shared = JobState {
             order: order.clone(),
             progress,
@@ -101,7 +101,7 @@ impl Job {
             paused_at: None,
             is_taken: false,
         };
-        Self { first: order, site, cgroup, shared: Mutex::new(shared) }
+        Self { first: order, own_node, cgroup, shared: Mutex::new(shared) }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -248,7 +248,7 @@ impl Job {
         let always = [
             ("PATH", child::path()),
             ("BLKREPL_SERVICE", base_name(self.name()).into()),
-            ("BLKREPL_NODE", self.site.node.clone()),
+            ("BLKREPL_NODE", self.own_node.node.clone()),
         ];
         always.into_iter().chain(volume).collect()
     }

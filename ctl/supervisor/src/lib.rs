@@ -152,7 +152,7 @@ impl Supervisor {
         // If control groups are unavailable, no run starts. The job then gets a placeholder path in the exchange
         // directory, where no control group exists.
         let base = self.cgroups.as_deref().unwrap_or(self.exchange.dir());
-        let job = Arc::new(Job::new(record, self.orders.site.clone(), Cgroup::at(base.join(name))));
+        let job = Arc::new(Job::new(record, self.orders.own_node.clone(), Cgroup::at(base.join(name))));
         let is_ordered = self.orders.runs.iter().any(|order| order.run == run);
         let until = if is_ordered { self.orders.until } else { Nanos(0) };
         self.runs.insert(run, Supervised { job: Arc::clone(&job), until, forced: None });
@@ -160,7 +160,7 @@ impl Supervisor {
     }
 
     fn arm(&mut self) -> Result<()> {
-        if let (None, Some(path)) = (&self.watchdog, &self.orders.site.watchdog) {
+        if let (None, Some(path)) = (&self.watchdog, &self.orders.own_node.watchdog) {
             self.watchdog = Some(Watchdog::arm(path)?);
         }
         Ok(())

@@ -52,7 +52,7 @@ impl Relay {
     /// volume.
     pub(super) fn start(job: &Arc<Job>, timeout: Timeout, place: usize) -> Result<Self> {
         let volume = job.spec().volumes[place].name.clone();
-        let access = NbdAccess::of_node(&config::load(&job.site.config)?);
+        let access = NbdAccess::of_node(&config::load(&job.own_node.config)?);
         let target = || primary(job, place).context("its primary has no NBD address");
         job.retry(timeout, || admits(&access, &target()?, &volume))?;
         let path = relay_socket(&volume);

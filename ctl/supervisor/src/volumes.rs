@@ -136,8 +136,8 @@ impl VolumeAccess {
     }
 
     fn map(&mut self, job: &Job, timeout: Timeout, volume: &str, flags: &[&str]) -> Result<Mapped> {
-        let program = job.site.program.to_string_lossy();
-        let config = job.site.config.to_string_lossy();
+        let program = job.own_node.program.to_string_lossy();
+        let config = job.own_node.config.to_string_lossy();
         let mut options = [&["--config", &*config], flags].concat();
         if !job.spec().via.is_nbd() {
             options.push("--via=ublk");

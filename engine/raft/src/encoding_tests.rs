@@ -130,10 +130,11 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
         }),
         any::<u64>().prop_map(|node| ClusterOp::RemoveNode { node: NodeId(node) }),
         (volume(), ".{0,9}", option::of(".{0,9}")).prop_map(|(volume, name, thin)| {
-            use blkrepl_cluster::pools::{Backing, PoolOp, Site};
-            let pool = Site::Pool { name: name.clone(), backing: Backing::Lvm { group: name.clone(), thin } };
-            let sites = [(NodeId(1), pool), (NodeId(2), Site::Disk(name.clone()))].into();
-            ClusterOp::Pool(PoolOp::Reserve { volume, home: name, sites })
+            use blkrepl_cluster::pools::{Backing, Location, PoolOp};
+            let pool =
+                Location::Pool { name: name.clone(), backing: Backing::Lvm { group: name.clone(), thin } };
+            let locations = [(NodeId(1), pool), (NodeId(2), Location::Disk(name.clone()))].into();
+            ClusterOp::Pool(PoolOp::Reserve { volume, home: name, locations })
         }),
         (volume(), any::<(u64, Option<u64>)>(), ".{0,9}", option::of(".{0,9}")).prop_map(
             |(volume, (time, interval_s), place, failure)| {

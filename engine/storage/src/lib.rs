@@ -37,7 +37,7 @@ pub use open::{
 };
 pub use seal::{Sealed, bears_seal, remove_seal, seal, sealed};
 pub use store::{
-    OpenStore, STORE_HEADER_LEN, STORE_MAGIC, StoreAway, StoreFile, StoreNeed, StorePlace, StoreSite,
+    OpenStore, STORE_HEADER_LEN, STORE_MAGIC, StoreAway, StoreBacking, StoreFile, StoreNeed, StorePlace,
     default_store_path, reserve_change_map, store_meta_path,
 };
 pub use sums::{create_sums, extend_sums, reserve_sums, sums_path};

@@ -31,7 +31,7 @@ pub const STORE_MAGIC: [u8; 8] = *b"BLKREPST";
 const PATH_ATTRIBUTE: &str = "user.blkrepl.store";
 
 /// Where the object of a replica's store lies. The methods may block.
-pub trait StoreSite: Debug + Send + Sync {
+pub trait StoreBacking: Debug + Send + Sync {
     /// The path of the file or device.
     fn path(&self) -> PathBuf;
 
@@ -56,7 +56,7 @@ pub trait StoreSite: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct StoreFile(pub PathBuf);
 
-impl StoreSite for StoreFile {
+impl StoreBacking for StoreFile {
     fn path(&self) -> PathBuf {
         self.0.clone()
     }
@@ -115,7 +115,7 @@ pub struct OpenStore {
 /// Where the files of a replica's store lie or will lie.
 #[derive(Clone, Debug)]
 pub struct StorePlace {
-    site: Arc<dyn StoreSite>,
+    backing: Arc<dyn StoreBacking>,
     meta: PathBuf,
 }
 
@@ -127,13 +127,13 @@ impl StorePlace {
     /// The usual place for the replica with these paths.
     #[must_use]
     pub fn beside(paths: &VolumePaths) -> Self {
-        Self { site: Arc::new(StoreFile(default_store_path(paths))), meta: store_meta_path(paths) }
+        Self { backing: Arc::new(StoreFile(default_store_path(paths))), meta: store_meta_path(paths) }
     }
 
     /// The path of the object.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.site.path()
+        self.backing.path()
     }
 
     /// Makes the files of a new store, which has no blocks until [`Self::extend`] is called. An earlier store is lost.
@@ -141,8 +141,8 @@ impl StorePlace {
     /// # Errors
     /// The site has no room or holds other data, or a file cannot be written.
     pub fn create(&self, store: Store) -> io::Result<OpenStore> {
-        self.site.provide(STORE_HEADER_LEN + store.size)?;
-        let path = self.site.path();
+        self.backing.provide(STORE_HEADER_LEN + store.size)?;
+        let path = self.backing.path();
         if !fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device()) {
             create_file(&path)?;
         }
@@ -167,7 +167,7 @@ impl StorePlace {
     }
 
     fn finish(&self, object: File, meta: File, identity: DataIdentity) -> io::Result<OpenStore> {
-        let path = self.site.path();
+        let path = self.backing.path();
         if !self.was_at(&path) {
             let _not_on_every_file_system = rustix::fs::fsetxattr(
                 &meta,
@@ -193,7 +193,7 @@ impl StorePlace {
             return extend(object, len).map(|()| true);
         }
         if content::end_of(object)? < len {
-            self.site.provide(len)?;
+            self.backing.provide(len)?;
         }
         let found = content::end_of(object)?;
         let too_small =
@@ -206,7 +206,7 @@ impl StorePlace {
     /// # Errors
     /// A file stays.
     pub fn remove(&self) -> io::Result<()> {
-        self.site.remove()?;
+        self.backing.remove()?;
         durable::remove(&self.meta)
     }
 }
@@ -264,8 +264,12 @@ impl OpenVolume {
     /// The store may be whole, but out of reach. The replica must not start then, because one write without the store
     /// would end all its snapshots. Nor may a replica start as a member with a lost store, because it could become
     /// primary, and then overwrite the last whole store.
-    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<bool, StoreAway> {
-        self.files.store_place.site = site;
+    pub fn attach_store(
+        &mut self,
+        backing: Arc<dyn StoreBacking>,
+        need: StoreNeed,
+    ) -> Result<bool, StoreAway> {
+        self.files.store_place.backing = backing;
         let place = self.files.store_place.clone();
         let Some(store) = self.image.superblock.geometry.store() else {
             // The process may have ended before it removed a store, or while it prepared one.
@@ -282,7 +286,7 @@ impl OpenVolume {
             Err(why) => why,
         };
         let path = place.path();
-        let is_apart = place.site.is_apart();
+        let is_apart = place.backing.is_apart();
         let may_be_whole = match why {
             // At another path than before, an operator has chosen a new place.
             Unopened::Absent => is_apart && (need.is_in_sync || place.was_at(&path)),
@@ -298,7 +302,7 @@ impl OpenVolume {
         if is_named
             && need.has_others
             && matches!(why, Unopened::Destroyed)
-            && let Err(error) = place.site.provide(STORE_HEADER_LEN + store.size)
+            && let Err(error) = place.backing.provide(STORE_HEADER_LEN + store.size)
             && error.kind() != io::ErrorKind::StorageFull
         {
             return Err(StoreAway { path, why: error.into(), is_lost: false });
@@ -312,8 +316,8 @@ impl OpenVolume {
     fn open_store(&mut self, place: &StorePlace, store: Store) -> Result<OpenStore, Unopened> {
         let path = place.path();
         let identity = self.image.superblock.store_mark.identity;
-        if !path.try_exists()? && !place.site.is_apart() {
-            place.site.provide(STORE_HEADER_LEN + store.size)?; // activates a logical volume
+        if !path.try_exists()? && !place.backing.is_apart() {
+            place.backing.provide(STORE_HEADER_LEN + store.size)?; // activates a logical volume
         }
         if !path.try_exists()? {
             return Err(Unopened::Absent);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_core::types::{
     ClusterId, Epoch, Geometry, LineageId, LogIndex, Member, NodeId, ReplicaSlot, VolumeId,
 };
@@ -34,9 +34,10 @@ pub struct NewVolume {
     /// The name of the volume's files, if it differs from the volume's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<String>,
-    /// The sites that the command has chosen, by node.
+    /// The locations that the command has chosen, by node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub sites: BTreeMap<NodeId, Site>,
+    #[serde(rename = "sites")]
+    pub locations: BTreeMap<NodeId, Location>,
     /// The log index that a node's state has to reach first, so that it knows the reservations and leftovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<LogIndex>,
@@ -81,7 +82,7 @@ pub fn create_first(
     make_directories(place)?;
     if new.adopted {
         blkrepl_storage::adopt(&place.paths, superblock, &others, LOCK_WAIT_DEFAULT)?;
-    } else if new.sites.get(&me.node).is_some_and(Site::is_lvm) {
+    } else if new.locations.get(&me.node).is_some_and(Location::is_lvm) {
         blkrepl_storage::create_on_zeroes(&place.paths, superblock, &others, LOCK_WAIT_DEFAULT)?;
     } else {
         blkrepl_storage::create(&place.paths, superblock, &others, true, LOCK_WAIT_DEFAULT)?;

@@ -12,7 +12,7 @@ use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
     Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreAway,
-    StoreNeed, StoreSite, durable,
+    StoreBacking, StoreNeed, durable,
 };
 
 use super::check::{check_present, foreign_content};
@@ -57,8 +57,12 @@ impl OpenReplica {
     ///
     /// # Errors
     /// See [`OpenVolume::attach_store`].
-    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<bool, StoreAway> {
-        self.volume.attach_store(site, need)
+    pub fn attach_store(
+        &mut self,
+        backing: Arc<dyn StoreBacking>,
+        need: StoreNeed,
+    ) -> Result<bool, StoreAway> {
+        self.volume.attach_store(backing, need)
     }
 
     fn new(

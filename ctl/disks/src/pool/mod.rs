@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::Room;
-use blkrepl_cluster::pools::{Backing, Site};
+use blkrepl_cluster::pools::{Backing, Location};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_storage::{content, durable};
@@ -49,7 +49,7 @@ pub fn accept(backing: &Backing) -> Result<Room, FilesError> {
 
 /// A replica of this node that a command has placed.
 #[derive(Clone, Debug)]
-pub struct SitedReplica {
+pub struct LocatedReplica {
     /// Its volume.
     pub volume: VolumeId,
     /// This node.
@@ -57,15 +57,15 @@ pub struct SitedReplica {
     /// The stem of the volume's file names.
     pub home: String,
     /// Where it was placed.
-    pub site: Site,
+    pub location: Location,
 }
 
-/// What [`SitedReplica::provide`] has found or done.
+/// What [`LocatedReplica::provide`] has found or done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provided {
     /// Nothing: node.toml names another place, or another volume's metadata is in the way.
     Nothing,
-    /// The site is recorded. Whatever is there has to be examined.
+    /// The location is recorded. Whatever is there has to be examined.
     Recorded,
     /// A logical volume was made. It holds old bytes that belong to nobody.
     Unwritten,
@@ -73,11 +73,11 @@ pub enum Provided {
     Zeroes,
 }
 
-impl SitedReplica {
+impl LocatedReplica {
     /// This node's replica of a new volume, if the command has placed it.
     pub fn of_new(new: &NewVolume, node: NodeId) -> Option<Self> {
-        let site = new.sites.get(&node)?.clone();
-        Some(Self { volume: new.id, node, home: new.file_stem().into(), site })
+        let location = new.locations.get(&node)?.clone();
+        Some(Self { volume: new.id, node, home: new.file_stem().into(), location })
     }
 
     /// The name in a pool. LVM reserves several words that begin with an underscore. The udev rule knows this pattern.
@@ -92,10 +92,10 @@ impl SitedReplica {
 
     /// The path of the replica's file or disk.
     pub fn path(&self) -> PathBuf {
-        match &self.site {
-            Site::Disk(path) => path.into(),
-            Site::Pool { backing: Backing::Dir(dir), .. } => Path::new(dir).join(self.name() + ".data"),
-            Site::Pool { backing: Backing::Lvm { group, .. }, .. } => {
+        match &self.location {
+            Location::Disk(path) => path.into(),
+            Location::Pool { backing: Backing::Dir(dir), .. } => Path::new(dir).join(self.name() + ".data"),
+            Location::Pool { backing: Backing::Lvm { group, .. }, .. } => {
                 Path::new("/dev").join(group).join(self.name())
             }
         }
@@ -106,14 +106,14 @@ impl SitedReplica {
         config.volumes.get(&self.home)?.data.as_deref().filter(|named| !is_same(named, &self.path()))
     }
 
-    /// The replica's place at its site.
+    /// The replica's place at its location.
     pub fn place(&self, config: &NodeConfig) -> Place {
         Place::at(config, &self.home, Some(&self.path()))
     }
 
     /// The volume group and the thin pool, if the replica is a logical volume that this node makes.
     fn lvm(&self) -> Option<(&str, Option<&str>)> {
-        match self.site.backing()? {
+        match self.location.backing()? {
             Backing::Lvm { group, thin } => Some((group, thin.as_deref())),
             Backing::Dir(_) => None,
         }
@@ -135,12 +135,12 @@ impl SitedReplica {
         }
     }
 
-    /// Inspects the site for a new replica, and changes nothing.
+    /// Inspects the location for a new replica, and changes nothing.
     pub fn examine(&self, place: &Place, new: &NewVolume, neighbours: &Neighbours) -> Inspection {
         let others = new.replicas.len().saturating_sub(1);
         let data = self.path();
         let mut findings = inspect::examine_with(place, &new.geometry, others, neighbours, |findings| {
-            match self.site.backing() {
+            match self.location.backing() {
                 Some(Backing::Lvm { group, thin }) => {
                     return self.examine_group(group, thin.as_deref(), new.geometry.size(), findings);
                 }
@@ -155,7 +155,7 @@ impl SitedReplica {
             inspect::look_at_data(&data, &new.geometry, findings)
         });
         // A volume never starts from what a logical volume in a pool holds.
-        findings.device.take_if(|_| self.site.is_lvm());
+        findings.device.take_if(|_| self.location.is_lvm());
         findings
     }
 
@@ -184,8 +184,8 @@ impl SitedReplica {
     }
 
     fn check_room(&self, room: Room, needed: u64) -> Result<(), FilesError> {
-        match &self.site {
-            Site::Pool { name, backing } if room.free_bytes < needed => Err(FilesError::Pool(format!(
+        match &self.location {
+            Location::Pool { name, backing } if room.free_bytes < needed => Err(FilesError::Pool(format!(
                 "pool {name} has {} free, and the volume needs {}; extend {backing}",
                 bytes(room.free_bytes),
                 bytes(needed)
@@ -194,7 +194,7 @@ impl SitedReplica {
         }
     }
 
-    /// Records the site as the replica's place, and sees to it that a logical volume exists, is active, and has `size`
+    /// Records the location as the replica's place, and sees to it that a logical volume exists, is active, and has `size`
     /// bytes. `overwrite`: an operator has given up whatever metadata is in the way.
     ///
     /// # Errors
@@ -213,7 +213,7 @@ impl SitedReplica {
             let failed = |source| FilesError::Replace { path: place.given.path().into(), source };
             place.give_to(self.volume).map_err(failed)?;
         }
-        if let Some(Backing::Dir(dir)) = self.site.backing()
+        if let Some(Backing::Dir(dir)) = self.location.backing()
             && !data.exists()
         {
             dir::check(dir)?;
@@ -311,7 +311,7 @@ impl SitedReplica {
 
     /// Returns false if the storage is not this replica's to remove.
     fn remove_storage(&self) -> Result<bool, FilesError> {
-        match self.site.backing() {
+        match self.location.backing() {
             None => Ok(false),
             Some(Backing::Dir(dir)) => {
                 for path in [self.path().with_extension("store"), self.path()] {

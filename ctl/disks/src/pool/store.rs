@@ -5,13 +5,13 @@
 
 use std::path::PathBuf;
 
-use super::{SitedReplica, appeared, lvm};
+use super::{LocatedReplica, appeared, lvm};
 use crate::error::FilesError;
 use crate::paths::is_block_device;
 use crate::place::store::is_store;
 use crate::store::StoreRoom;
 
-impl SitedReplica {
+impl LocatedReplica {
     /// The name of the store's logical volume. It matches the udev rule's pattern, too.
     pub(super) fn store_name(&self) -> String {
         self.name() + "-store"

@@ -136,14 +136,14 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Resul
     let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
     let mut text = format!("pool {name} is no longer used on {}", on.join(" and "));
     for left in &state.pools.leftovers {
-        if let Some(site) = left.site.as_ref().filter(|site| site.pool() == Some(name))
+        if let Some(location) = left.location.as_ref().filter(|location| location.pool() == Some(name))
             && nodes.contains(&left.node)
         {
             let volume = left.volume;
             let node = left.node;
             let home = left.home.clone();
-            let site = site.clone();
-            let path = pool::SitedReplica { volume, node, home, site }.path();
+            let location = location.clone();
+            let path = pool::LocatedReplica { volume, node, home, location }.path();
             text +=
                 &format!("; {} may be left on {}: remove it by hand", path.display(), state.node_label(node));
         }

@@ -6,7 +6,7 @@ use blkrepl_api::{Differences, word};
 use blkrepl_host::config::{self, NodeConfig};
 use blkrepl_raft::join::{self, Token};
 
-use super::{Extras, SetUp, Site, host_name, text};
+use super::{Extras, NodeLayout, SetUp, host_name, text};
 
 /// What a command says about its node.
 pub enum Wanted<'a> {
@@ -26,11 +26,15 @@ pub fn has_store(config: &NodeConfig) -> bool {
 ///
 /// # Errors
 /// The node differs, or does not start.
-pub fn existing(site: &Site<'_>, wanted: &Wanted<'_>, extras: Extras) -> anyhow::Result<Option<SetUp>> {
-    if !site.config.exists() {
+pub fn existing(
+    layout: &NodeLayout<'_>,
+    wanted: &Wanted<'_>,
+    extras: Extras,
+) -> anyhow::Result<Option<SetUp>> {
+    if !layout.config.exists() {
         return Ok(None);
     }
-    let has = config::load(site.config)?;
+    let has = config::load(layout.config)?;
     let (token, name) = match *wanted {
         Wanted::First(name) => (None, name.map_or_else(host_name, str::to_owned)),
         Wanted::Joined(token) => (token, token.map_or(&has.name, |token| &token.name).clone()),
@@ -48,7 +52,7 @@ pub fn existing(site: &Site<'_>, wanted: &Wanted<'_>, extras: Extras) -> anyhow:
     }
     let (id, kind) = token.map_or((has.id, has.kind), |token| (token.node, token.kind));
     let has_tls = token.is_none_or(|token| token.authority.is_some());
-    let new = config::parse(&has.file, &text(site, id, &name, kind, has_tls)?)?;
+    let new = config::parse(&has.file, &text(layout, id, &name, kind, has_tls)?)?;
     let mut found = Differences::default();
     let mut compare = |what, of: fn(&NodeConfig) -> String| found.add(what, &has, Some(&new), of);
     compare("the name", |node| node.name.clone());
@@ -61,8 +65,8 @@ pub fn existing(site: &Site<'_>, wanted: &Wanted<'_>, extras: Extras) -> anyhow:
     compare("--insecure", |node| node.tls.admits_plain_clients().to_string());
     found.add("--services", has.services.is_some(), extras.services.then_some(true), |is| is.to_string());
     found.check("node", &has.name)?;
-    let set_up = || Ok(found_as_it_is(&has, site.config));
-    Extras { services: false, ..extras }.around(site.config, set_up).map(Some)
+    let set_up = || Ok(found_as_it_is(&has, layout.config));
+    Extras { services: false, ..extras }.around(layout.config, set_up).map(Some)
 }
 
 /// The answer of a command that has changed nothing. The store may be in use, so its id is not read.

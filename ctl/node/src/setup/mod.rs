@@ -42,7 +42,7 @@ const RUN_DIR: &str = "/run/blkrepl";
 const PORTS: [u16; 3] = [7100, 7200, 10809];
 
 /// The addresses and paths of a new node.
-pub struct Site<'a> {
+pub struct NodeLayout<'a> {
     /// The address or host name at which the node listens.
     pub listen: &'a str,
     /// The address or name at which other machines reach the node, if it differs from `listen`.
@@ -133,17 +133,23 @@ struct Listen {
 }
 
 /// Renders the config file of a new node. `tls`: whether the cluster uses TLS.
-fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> anyhow::Result<String> {
-    let dir = std::path::absolute(site.dir)?;
-    let wildcard = if site.advertise.is_some() { every_address(site.listen) } else { None };
+fn text(
+    layout: &NodeLayout<'_>,
+    id: NodeId,
+    name: &str,
+    kind: NodeKind,
+    tls: bool,
+) -> anyhow::Result<String> {
+    let dir = std::path::absolute(layout.dir)?;
+    let wildcard = if layout.advertise.is_some() { every_address(layout.listen) } else { None };
     let [control, peer, nbd] = PORTS.map(|port| match wildcard {
         Some(ip) => Ok(SocketAddr::new(ip, port).to_string()),
-        None => Address::on(site.listen, port).map(|address| address.to_string()),
+        None => Address::on(layout.listen, port).map(|address| address.to_string()),
     });
-    let advertise = site.advertise.map(|host| Address::on(host, PORTS[0])).transpose()?;
-    let second = site.second.map(|host| Address::on(host, PORTS[0])).transpose()?;
+    let advertise = layout.advertise.map(|host| Address::on(host, PORTS[0])).transpose()?;
+    let second = layout.second.map(|host| Address::on(host, PORTS[0])).transpose()?;
     // A node with its own directory keeps its sockets there too, because another node may have the default paths.
-    let run = if site.dir == Path::new(DIR_DEFAULT) { PathBuf::from(RUN_DIR) } else { dir.clone() };
+    let run = if layout.dir == Path::new(DIR_DEFAULT) { PathBuf::from(RUN_DIR) } else { dir.clone() };
     let listen = Listen {
         control: control?,
         peer: peer?,
@@ -154,7 +160,7 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
         second: second.map(|address| address.host().to_owned()),
     };
     let file = File { node: NodeSection { id: id.0, name, kind, dir: &dir }, listen };
-    let tls = if tls && !site.insecure { "nbd = \"require\"" } else { "nbd = \"on\"\ninsecure = true" };
+    let tls = if tls && !layout.insecure { "nbd = \"require\"" } else { "nbd = \"on\"\ninsecure = true" };
     Ok(format!(
         "# Written by blkrepl; docs/reference/config.md has all keys.\n{}\n[tls]\n{tls}\n",
         toml::to_string(&file)?
@@ -172,9 +178,9 @@ fn check_own(listen: &str) -> anyhow::Result<()> {
 }
 
 /// Fails unless this machine has the addresses of a new node.
-fn check_site(site: &Site<'_>) -> anyhow::Result<()> {
-    check_own(site.listen)?;
-    site.second.map_or(Ok(()), |second| check_own_for("--second", second))
+fn check_layout(layout: &NodeLayout<'_>) -> anyhow::Result<()> {
+    check_own(layout.listen)?;
+    layout.second.map_or(Ok(()), |second| check_own_for("--second", second))
 }
 
 fn check_own_for(flag: &str, listen: &str) -> anyhow::Result<()> {
@@ -221,14 +227,19 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
 /// Removes the config that an earlier `join` wrote for this name, so that the command can be repeated with corrected
 /// options. Does so only if the config is unedited and its node has never run. With the same token the store stays,
 /// since the cluster may know it.
-fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
-    let Ok(old) = config::load(site.config) else { return Ok(()) };
-    let found = String::from_utf8(std::fs::read(site.config)?).unwrap_or_default();
+fn take_back(token: &Token, layout: &NodeLayout<'_>) -> anyhow::Result<()> {
+    let Ok(old) = config::load(layout.config) else { return Ok(()) };
+    let found = String::from_utf8(std::fs::read(layout.config)?).unwrap_or_default();
     let reached = old.founders.first().map(|me| me.control.host());
     let choices = [(false, None), (true, None), (false, reached), (true, reached)];
     let is_as_written = choices.into_iter().any(|(insecure, advertise)| {
-        let earlier =
-            Site { listen: old.control.host(), advertise, second: old.second.as_deref(), insecure, ..*site };
+        let earlier = NodeLayout {
+            listen: old.control.host(),
+            advertise,
+            second: old.second.as_deref(),
+            insecure,
+            ..*layout
+        };
         let written = text(&earlier, old.id, &token.name, old.kind, token.authority.is_some());
         written.is_ok_and(|text| text == watchdog::without_section(&found))
     });
@@ -243,7 +254,8 @@ fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
         join::remove_unused(&old.dir, old.id)?;
     }
     if old.id <= token.node {
-        durable::remove(site.config).with_context(|| format!("cannot remove {}", site.config.display()))?;
+        durable::remove(layout.config)
+            .with_context(|| format!("cannot remove {}", layout.config.display()))?;
     }
     Ok(())
 }
@@ -275,18 +287,18 @@ fn how_to_start(config: &NodeConfig) -> String {
 ///
 /// # Errors
 /// There is a config or a store already; a file cannot be written; the address or the name is not usable.
-pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
+pub fn alone(layout: &NodeLayout<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
     let name = name.map_or_else(host_name, str::to_owned);
     config::check_name(&name).map_err(|why| anyhow::anyhow!("{why}; choose one with --name"))?;
-    if site.config.exists() {
+    if layout.config.exists() {
         bail!(
             "{} exists, so this machine has a node; if that is not wanted, `blkrepl uninit` removes it",
-            site.config.display()
+            layout.config.display()
         );
     }
-    check_site(site)?;
-    let text = text(site, NodeId(1), &name, NodeKind::Data, true)?;
-    let config = config::parse(&std::path::absolute(site.config)?, &text)?;
+    check_layout(layout)?;
+    let text = text(layout, NodeId(1), &name, NodeKind::Data, true)?;
+    let config = config::parse(&std::path::absolute(layout.config)?, &text)?;
     // Write the config last, so that an interrupted command can be repeated. An unused store comes from such an
     // attempt: no other command creates a store for a config without a `[[cluster]]` list.
     let store = match init::create(&config) {
@@ -297,7 +309,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
         made => made,
     }?;
     files::found(&[(config.id, Files::of(&config.dir))])?;
-    write(site.config, &text)?;
+    write(layout.config, &text)?;
     Ok(SetUp::new(&config, store, format!("{name} is a cluster of its own")))
 }
 
@@ -305,13 +317,13 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
 ///
 /// # Errors
 /// As [`alone`]; the cluster does not answer, or refuses. After a refusal nothing is left here.
-pub fn join(token: &Token, site: &Site<'_>, key: Option<&Key>) -> anyhow::Result<SetUp> {
-    let text = text(site, token.node, &token.name, token.kind, token.authority.is_some())?;
-    let new = config::parse(&std::path::absolute(site.config)?, &text)?;
-    check_site(site)?;
-    take_back(token, site)?;
-    let is_new = !site.config.exists();
-    let config = if is_new { new } else { config::load(site.config)? };
+pub fn join(token: &Token, layout: &NodeLayout<'_>, key: Option<&Key>) -> anyhow::Result<SetUp> {
+    let text = text(layout, token.node, &token.name, token.kind, token.authority.is_some())?;
+    let new = config::parse(&std::path::absolute(layout.config)?, &text)?;
+    check_layout(layout)?;
+    take_back(token, layout)?;
+    let is_new = !layout.config.exists();
+    let config = if is_new { new } else { config::load(layout.config)? };
     let file = config.file.display();
     if (config.id, &config.name, config.kind) != (token.node, &token.name, token.kind) {
         bail!(
@@ -340,7 +352,7 @@ pub fn join(token: &Token, site: &Site<'_>, key: Option<&Key>) -> anyhow::Result
     }
     // Write the config after the store, so that an unusable directory leaves no config behind that names it.
     if is_new {
-        write(site.config, &text)?;
+        write(layout.config, &text)?;
     }
     let remark = match ask(token, &config, store, &keys)? {
         Ok(remark) => remark,
@@ -395,8 +407,8 @@ fn ask(
 mod tests {
     use super::*;
 
-    fn site(dir: &Path) -> Site<'_> {
-        Site {
+    fn layout(dir: &Path) -> NodeLayout<'_> {
+        NodeLayout {
             listen: "10.0.0.7",
             advertise: None,
             second: None,
@@ -408,9 +420,13 @@ mod tests {
 
     #[test]
     fn a_node_behind_nat_listens_at_one_address_and_names_another() {
-        let site = Site { listen: "0.0.0.0", advertise: Some("2001:db8::7"), ..site(Path::new(DIR_DEFAULT)) };
+        let layout = NodeLayout {
+            listen: "0.0.0.0",
+            advertise: Some("2001:db8::7"),
+            ..layout(Path::new(DIR_DEFAULT))
+        };
         let config =
-            config::parse(site.config, &text(&site, NodeId(4), "db4", NodeKind::Data, true).unwrap())
+            config::parse(layout.config, &text(&layout, NodeId(4), "db4", NodeKind::Data, true).unwrap())
                 .unwrap();
         let me = &config.founders[0];
         assert_eq!(config.control.as_str(), "0.0.0.0:7100");
@@ -418,18 +434,19 @@ mod tests {
             [me.control.as_str(), me.peer.as_str(), &me.nbd],
             PORTS.map(|port| format!("[2001:db8::7]:{port}"))
         );
-        check_own(site.listen).unwrap();
+        check_own(layout.listen).unwrap();
     }
 
     #[test]
     fn the_config_that_is_written_is_one_that_is_read() {
         let path = Path::new("/etc/blkrepl/node.toml");
-        let usual = text(&site(Path::new(DIR_DEFAULT)), NodeId(4), "db4", NodeKind::Data, true).unwrap();
+        let usual = text(&layout(Path::new(DIR_DEFAULT)), NodeId(4), "db4", NodeKind::Data, true).unwrap();
         let config = config::parse(path, &usual).unwrap();
         assert_eq!((config.id, config.control.as_str()), (NodeId(4), "10.0.0.7:7100"));
         assert_eq!(config.admin, Path::new(blkrepl_api::client::ADMIN_SOCKET_DEFAULT));
         assert!(!config.tls.insecure && !config.tls.admits_plain_clients());
-        let odd = text(&site(Path::new("/srv/a \"b\"")), NodeId(4), "wit", NodeKind::Witness, false).unwrap();
+        let odd =
+            text(&layout(Path::new("/srv/a \"b\"")), NodeId(4), "wit", NodeKind::Witness, false).unwrap();
         let config = config::parse(path, &odd).unwrap();
         assert_eq!((config.dir.as_path(), config.nbd_tcp), (Path::new("/srv/a \"b\""), None));
         assert_eq!(config.admin, Path::new("/srv/a \"b\"/admin.sock"));

@@ -14,7 +14,7 @@ use blkrepl_raft::ControlError;
 use blkrepl_raft::join::{self, Token};
 use blkrepl_storage::durable;
 
-use super::{SetUp, Site, ask, check_own, text, write};
+use super::{NodeLayout, SetUp, ask, check_own, text, write};
 use crate::peers::tls::files::Files;
 use crate::volumes::COMPARE_FILE;
 
@@ -30,31 +30,31 @@ const STAGE: &str = "rejoin.";
 pub fn rejoin(
     token: &Token,
     starts: u64,
-    site: &Site<'_>,
+    layout: &NodeLayout<'_>,
     compare: bool,
     key: Option<&blkrepl_tls::Key>,
 ) -> anyhow::Result<SetUp> {
-    let file = site.config.display();
-    let new = match (site.config.exists(), site.listen) {
+    let file = layout.config.display();
+    let new = match (layout.config.exists(), layout.listen) {
         (true, _) => None,
         (false, "") => bail!("there is no {file}; restore it, or give this machine's address with --listen"),
-        (false, _) => Some(text(site, token.node, &token.name, token.kind, token.authority.is_some())?),
+        (false, _) => Some(text(layout, token.node, &token.name, token.kind, token.authority.is_some())?),
     };
     let config = match &new {
-        Some(text) => config::parse(&std::path::absolute(site.config)?, text)?,
-        None => config::load(site.config)?,
+        Some(text) => config::parse(&std::path::absolute(layout.config)?, text)?,
+        None => config::load(layout.config)?,
     };
     if (config.id, &config.name, config.kind) != (token.node, &token.name, token.kind) {
         bail!("{file} is that of {}, and the token is for {}; nothing was changed", config.name, token.name);
     }
     let host = config.control.host();
-    if config.control.at(site.listen).is_ok_and(|given| given != config.control) {
+    if config.control.at(layout.listen).is_ok_and(|given| given != config.control) {
         bail!("{file} has the address {host}; leave --listen out, or change the address there first");
     }
     let has = |second| {
         config.second.as_deref().is_some_and(|has| config.control.at(has) == config.control.at(second))
     };
-    if let Some(second) = site.second.filter(|second| !has(second)) {
+    if let Some(second) = layout.second.filter(|second| !has(second)) {
         bail!(
             "{file} stays as it is; leave --second out, or write `second = \"{second}\"` into its [listen] first"
         );
@@ -74,7 +74,7 @@ pub fn rejoin(
         remove_stage(&stage).with_context(|| format!("cannot remove {}", stage.display()))?;
         bail!("{refusal}");
     }
-    new.iter().try_for_each(|text| write(site.config, text))?;
+    new.iter().try_for_each(|text| write(layout.config, text))?;
     if compare {
         write(&config.dir.join(COMPARE_FILE), "")?;
     }

@@ -9,7 +9,7 @@ use blkrepl_cluster::pools::Backing;
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
 use blkrepl_host::task;
-use blkrepl_storage::StoreSite;
+use blkrepl_storage::StoreBacking;
 use tokio::sync::Notify;
 
 use super::Volumes;
@@ -56,10 +56,10 @@ impl Volumes {
                 state.pools.of(config.id).map(|(name, b)| (name.clone(), b.clone())).collect();
             let here = state.volumes.values().filter(|volume| volume.replica(config.id).is_some());
             let replicas = here.flat_map(|volume| {
-                let sited =
-                    this.sited(&state, volume.id).filter(|sited| sited.overruled_by(config).is_none());
-                let (path, pool) = match sited {
-                    Some(sited) => (sited.path(), sited.site.pool().map(String::from)),
+                let located =
+                    this.located(&state, volume.id).filter(|located| located.overruled_by(config).is_none());
+                let (path, pool) = match located {
+                    Some(located) => (located.path(), located.location.pool().map(String::from)),
                     None => (this.known_place(volume).place.paths().data.clone(), None),
                 };
                 let id = volume.id;

@@ -12,6 +12,7 @@
 pub(crate) mod creations;
 mod follow;
 mod gauge;
+mod locations;
 mod peer_gate;
 mod places;
 mod recreate;
@@ -19,7 +20,6 @@ mod relocate;
 mod resyncs;
 mod retire;
 mod room;
-mod sites;
 mod snapshots;
 mod stop;
 mod store_wait;
@@ -88,7 +88,7 @@ pub(crate) struct Volumes {
     pub creations: Creations,
     /// The node has rejoined with `--compare`, and has not yet tried to open all its replicas.
     compares: AtomicBool,
-    site_work: sites::SiteWork,
+    location_work: locations::LocationWork,
     gauge: gauge::Gauge,
     followed: Mutex<follow::Followed>,
     places: Arc<places::Places>,
@@ -224,7 +224,7 @@ impl Volumes {
             slots: Mutex::default(),
             given_up: Mutex::default(),
             creations: Creations::default(),
-            site_work: sites::SiteWork::default(),
+            location_work: locations::LocationWork::default(),
             gauge: gauge::Gauge::default(),
             followed: Mutex::default(),
             places: Arc::default(),

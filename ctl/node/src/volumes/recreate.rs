@@ -119,7 +119,8 @@ impl Volumes {
         let id = record.id;
         let place = self.place(record);
         let neighbours = self.neighbours(record.file_stem());
-        let is_made = self.sited(&self.cluster.state(), id).is_some_and(|replica| replica.site.is_lvm());
+        let is_made =
+            self.located(&self.cluster.state(), id).is_some_and(|replica| replica.location.is_lvm());
         let looking = task::spawn_blocking(move || {
             files::check_own(&place, id, &neighbours)?;
             match old_copy {

@@ -2,7 +2,7 @@
 //!
 //! Files are removed only if the replica has run here as part of the volume since this incarnation was registered, so
 //! that the node's state is known to be current. Files that a node finds on its disks after an absence stay,
-//! unless the cluster state names them as leftovers (`sites`).
+//! unless the cluster state names them as leftovers (`locations`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use blkrepl_disks::files::{self, FilesError};
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 
-use super::sites::LAST_COPY;
+use super::locations::LAST_COPY;
 use super::{Opening, Volumes};
 use crate::events::NewEvent;
 
@@ -47,7 +47,7 @@ impl Volumes {
             if self.may_be_last_copy(id).await {
                 return Err(format!("{LAST_COPY}; the node tries again"));
             }
-            // Not every replica becomes a leftover, and node.toml may have put one elsewhere than at its site.
+            // Not every replica becomes a leftover, and node.toml may have put one elsewhere than at its location.
             let cleared = self.clear(id).await.map_err(|why| format!("{why}; the node tries again"))?;
             let retired = task::spawn_blocking(retire).await.unwrap_or_else(|e| Err(e.to_string()));
             cleared.map_or_else(|| retired, Ok)

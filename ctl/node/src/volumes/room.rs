@@ -15,7 +15,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_core::types::{FailureCause, VolumeId};
 use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_host::task;
-use blkrepl_storage::StoreSite;
+use blkrepl_storage::StoreBacking;
 use tokio::time::Instant;
 
 use super::{Obstacle, Opening, SlotPhase, Volumes};

@@ -9,7 +9,7 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_host::task;
-use blkrepl_storage::{StoreNeed, StoreSite};
+use blkrepl_storage::{StoreBacking, StoreNeed};
 use tokio::time::Instant;
 
 use super::{Obstacle, Opening, SlotPhase, Volumes};

@@ -78,10 +78,10 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         pools::place(draft, name, volume, node, &[]);
     }
     // One request names one pool. The replicas in other pools are added afterwards.
-    let pool = replicas.iter().find_map(|node| site(volume, node).0).or_else(|| volume.pool.clone());
+    let pool = replicas.iter().find_map(|node| location(volume, node).0).or_else(|| volume.pool.clone());
     let (replicas, later): (Vec<String>, Vec<String>) = replicas
         .into_iter()
-        .partition(|node| matches!(site(volume, node), (own, disk) if own == pool || disk.is_some()));
+        .partition(|node| matches!(location(volume, node), (own, disk) if own == pool || disk.is_some()));
     let mut spec = change_of(&Volume::default(), volume);
     // An older node takes the rest only in a request of its own.
     let is_old = draft.present.status.feature_level < u32::from(Level::SPECS);
@@ -95,7 +95,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     draft.step(Step::Create(VolumeCreate {
         volume: name.into(),
         size: volume.size,
-        disks: replicas.iter().filter_map(|node| site(volume, node).1).collect(),
+        disks: replicas.iter().filter_map(|node| location(volume, node).1).collect(),
         replicas,
         durability: volume.durability,
         checksums,
@@ -110,7 +110,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
 }
 
 /// The pool or the disk that the file names for the replica on `node`.
-fn site(volume: &Volume, node: &str) -> (Option<String>, Option<NodePath>) {
+fn location(volume: &Volume, node: &str) -> (Option<String>, Option<NodePath>) {
     match volume.place(node) {
         Some(path) if path.starts_with('/') => {
             (None, Some(NodePath { node: node.into(), path: path.into() }))
@@ -125,7 +125,7 @@ fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
         let why = format!("{on} does not answer, so its replica cannot get in sync; start that node");
         draft.places.wrong(&["volume", name, "replicas"], why);
     }
-    let (pool, disk) = site(volume, on);
+    let (pool, disk) = location(volume, on);
     let volume = name.to_owned();
     let on = on.to_owned();
     let request =

@@ -16,7 +16,7 @@ use blkrepl_api::size::parse_volume_size;
 use blkrepl_api::storage::{parse_overbook, parse_percent};
 use blkrepl_cluster::health::{About, FindingKind, Nature};
 use blkrepl_cluster::notify::Settings;
-use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
+use blkrepl_cluster::pools::{Backing, Location, PoolLimits};
 use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, Geometry, REGION_SIZE_DEFAULT, REPLICAS_MAX};
 use blkrepl_host::config::check_name;
 use blkrepl_host::config::text::decode;
@@ -297,7 +297,7 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
                 for (node, place) in nodes {
                     let place = text(place);
                     if place.starts_with('/') {
-                        Site::Disk(place.clone()).check()?;
+                        Location::Disk(place.clone()).check()?;
                     } else {
                         check_name(&place)?;
                     }

@@ -29,7 +29,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
             find(state, volume)?.follows_writer = is_on;
             Ok(None)
         }
-        PlacementOp::Relocate { volume, expected_epoch, from, to, site } => {
+        PlacementOp::Relocate { volume, expected_epoch, from, to, location } => {
             let is_restored = state.pools.restores.get(&volume).is_some_and(|it| it.under_way.is_some());
             let record = find(state, volume)?;
             if record.epoch == expected_epoch
@@ -40,7 +40,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
                     record.name
                 )));
             }
-            let add = PoolOp::AddReplica { volume, expected_epoch, node: to, site, instead_of: None };
+            let add = PoolOp::AddReplica { volume, expected_epoch, node: to, location, instead_of: None };
             let epoch = pools::apply(state, index, to, add)?;
             find(state, volume)?.relocation = Some(Relocation { from, to });
             Ok(epoch)

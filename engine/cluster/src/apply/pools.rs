@@ -1,4 +1,4 @@
-//! The rules about pools and the sites of replicas.
+//! The rules about pools and the locations of replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::pools::{
-    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Placement, PoolOp, RESERVATIONS_MAX,
-    RESTORE_AFTER_S, Restore, Site, check_new_pool,
+    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Location, Placement, PoolOp, RESERVATIONS_MAX,
+    RESTORE_AFTER_S, Restore, check_new_pool,
 };
 
 /// `origin` is the node that requested the change.
@@ -23,18 +23,18 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
     match op {
         PoolOp::Add { name, nodes, backing } => add(state, &name, &nodes, &backing)?,
         PoolOp::Remove { name, nodes } => remove(state, &name, &nodes)?,
-        PoolOp::Reserve { volume, home, sites } => reserve(state, origin, volume, home, sites)?,
+        PoolOp::Reserve { volume, home, locations } => reserve(state, origin, volume, home, locations)?,
         PoolOp::Abandon { volume } => abandon(state, volume),
-        PoolOp::AddReplica { volume, expected_epoch, node, site, instead_of } => {
-            site.iter().try_for_each(|site| check_site(state, node, site))?;
+        PoolOp::AddReplica { volume, expected_epoch, node, location, instead_of } => {
+            location.iter().try_for_each(|location| check_location(state, node, location))?;
             let epoch = volumes::apply(state, index, ClusterOp::AddReplica { volume, expected_epoch, node })?;
-            if let (Some(site), Some(record)) = (site, state.volumes.get(&volume)) {
+            if let (Some(location), Some(record)) = (location, state.volumes.get(&volume)) {
                 let new = || Placement {
                     home: record.file_stem().into(),
-                    sites: BTreeMap::new(),
+                    locations: BTreeMap::new(),
                     reserved_by: None,
                 };
-                state.pools.placed.get_or_insert_with(volume, new).sites.insert(node, site);
+                state.pools.placed.get_or_insert_with(volume, new).locations.insert(node, location);
             }
             if let (Some(away), Some(restore)) = (instead_of, state.pools.restores.get_mut(&volume)) {
                 restore.under_way = Some((away, node));
@@ -72,9 +72,9 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
 }
 
 fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), Refused> {
-    let is_in = |node: &NodeId, site: &Site| nodes.contains(node) && site.pool() == Some(name);
+    let is_in = |node: &NodeId, location: &Location| nodes.contains(node) && location.pool() == Some(name);
     for (volume, placement) in &state.pools.placed {
-        if let Some((node, _)) = placement.sites.iter().find(|(node, site)| is_in(node, site)) {
+        if let Some((node, _)) = placement.locations.iter().find(|(node, location)| is_in(node, location)) {
             let volume = state.volumes.get(volume).map_or(&placement.home, |record| &record.name);
             let node = state.node_label(*node);
             return Err(Refused::Busy(format!(
@@ -83,7 +83,10 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
             )));
         }
     }
-    state.pools.leftovers.retain(|left| !left.site.as_ref().is_some_and(|site| is_in(&left.node, site)));
+    state
+        .pools
+        .leftovers
+        .retain(|left| !left.location.as_ref().is_some_and(|location| is_in(&left.node, location)));
     state.pools.by_node.retain(|node, pools| {
         pools.retain(|pool, _| pool != name || !nodes.contains(node));
         !pools.is_empty()
@@ -91,13 +94,13 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
     Ok(())
 }
 
-fn check_site(state: &ClusterState, node: NodeId, site: &Site) -> Result<(), Refused> {
+fn check_location(state: &ClusterState, node: NodeId, location: &Location) -> Result<(), Refused> {
     volumes::check_data_node(state, node)?;
-    match site {
-        Site::Pool { name, backing } if !state.pools.of(node).any(|pool| pool == (name, backing)) => Err(
+    match location {
+        Location::Pool { name, backing } if !state.pools.of(node).any(|pool| pool == (name, backing)) => Err(
             Refused::NotFound(format!("{} has no pool {name} on {backing} any more", state.node_label(node))),
         ),
-        _ => site.check(),
+        _ => location.check(),
     }
 }
 
@@ -106,7 +109,7 @@ fn reserve(
     by: NodeId,
     volume: VolumeId,
     home: String,
-    sites: BTreeMap<NodeId, Site>,
+    locations: BTreeMap<NodeId, Location>,
 ) -> Result<(), Refused> {
     check_name("volume", &home)?;
     if state.pools.placed.contains_key(&volume)
@@ -115,10 +118,10 @@ fn reserve(
     {
         return Err(Refused::name_taken("volume", &home));
     }
-    if sites.len() > REPLICAS_MAX {
+    if locations.len() > REPLICAS_MAX {
         return Err(Refused::Invalid(format!("a volume has at most {REPLICAS_MAX} replicas")));
     }
-    sites.iter().try_for_each(|(node, site)| check_site(state, *node, site))?;
+    locations.iter().try_for_each(|(node, location)| check_location(state, *node, location))?;
     let reserved = state.pools.placed.iter().filter(|(_, placement)| placement.reserved_by.is_some());
     let (earlier, others): (Vec<_>, Vec<_>) = reserved.partition(|(_, placement)| placement.home == home);
     if others.len() >= RESERVATIONS_MAX {
@@ -129,11 +132,11 @@ fn reserve(
     if let Some(earlier) = earlier.first().map(|(id, _)| **id) {
         abandon(state, earlier);
     }
-    state.pools.placed.insert(volume, Placement { home, sites, reserved_by: Some(by) });
+    state.pools.placed.insert(volume, Placement { home, locations, reserved_by: Some(by) });
     Ok(())
 }
 
-/// Ends a creation. [`follow`] then turns the sites that it has reserved into leftovers.
+/// Ends a creation. [`follow`] then turns the locations that it has reserved into leftovers.
 fn abandon(state: &mut ClusterState, volume: VolumeId) {
     let pools = &mut state.pools;
     let was_reserved =
@@ -168,7 +171,7 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
     Ok(())
 }
 
-/// Turns the replicas without a site into leftovers, because their volume is about to be deleted.
+/// Turns the replicas without a location into leftovers, because their volume is about to be deleted.
 pub(super) fn leave_all_unplaced(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
     if state.level < Level::LEFTOVERS {
         return Err(Refused::NeedsLevel);
@@ -177,15 +180,15 @@ pub(super) fn leave_all_unplaced(state: &mut ClusterState, volume: VolumeId) -> 
     Ok(())
 }
 
-/// Keeps the files of a volume's former replicas without a site, because they may be the last copy.
+/// Keeps the files of a volume's former replicas without a location, because they may be the last copy.
 pub(super) fn spare_unplaced(state: &mut ClusterState, volume: VolumeId) {
-    let is_spared = |left: &Leftover| left.volume == volume && left.site.is_none();
+    let is_spared = |left: &Leftover| left.volume == volume && left.location.is_none();
     if state.pools.leftovers.iter().any(is_spared) {
         state.pools.leftovers.retain(|left| !is_spared(left));
     }
 }
 
-/// Turns the replicas without a site into leftovers, except on the nodes where a replica `stays`.
+/// Turns the replicas without a location into leftovers, except on the nodes where a replica `stays`.
 pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId, stays: impl Fn(NodeId) -> bool) {
     let Some(record) = state.volumes.get(&volume) else { return };
     if state.level < Level::LEFTOVERS {
@@ -194,23 +197,23 @@ pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId, stays: 
     for node in record.replicas.iter().map(|replica| replica.node).filter(|node| !stays(*node)) {
         let has_files = volumes::check_data_node(state, node).is_ok();
         if has_files
-            && state.pools.site(volume, node).is_none()
+            && state.pools.location(volume, node).is_none()
             && state.pools.leftovers.len() < LEFTOVERS_MAX
         {
             let home = record.file_stem().into();
-            state.pools.leftovers.push(Leftover { node, volume, home, site: None });
+            state.pools.leftovers.push(Leftover { node, volume, home, location: None });
         }
     }
 }
 
-/// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
+/// Runs after each command. Turns the locations of replicas that are gone into leftovers, and forgets what concerns nodes
 /// and volumes that are gone. Looks only at the volumes in `touched`.
 pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, lost_node: bool) {
     let before = state.pools.leftovers.len();
     for &volume in touched {
         let is_gone = |node: &NodeId| !state.nodes.contains_key(node);
         let is_void = |placement: &Placement| {
-            placement.reserved_by.is_some_and(|by| is_gone(&by) || placement.sites.keys().any(is_gone))
+            placement.reserved_by.is_some_and(|by| is_gone(&by) || placement.locations.keys().any(is_gone))
         };
         if state.pools.placed.get(&volume).is_some_and(is_void) {
             abandon(state, volume);
@@ -218,14 +221,14 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
         let pools = &mut state.pools;
         let record = state.volumes.get(&volume);
         let has = |node: NodeId| record.is_some_and(|v| v.replica(node).is_some());
-        if let Some(Placement { home, sites, reserved_by }) = pools.placed.get_mut(&volume)
+        if let Some(Placement { home, locations, reserved_by }) = pools.placed.get_mut(&volume)
             && (reserved_by.is_none() || record.is_some())
         {
             *reserved_by = None;
-            for (node, site) in sites.extract_if(.., |node, _| !has(*node)) {
-                pools.leftovers.push(Leftover { node, volume, home: home.clone(), site: Some(site) });
+            for (node, location) in locations.extract_if(.., |node, _| !has(*node)) {
+                pools.leftovers.push(Leftover { node, volume, home: home.clone(), location: Some(location) });
             }
-            if sites.is_empty() {
+            if locations.is_empty() {
                 pools.placed.remove(&volume);
             }
         }
@@ -259,8 +262,8 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(4)];
 
-    fn site() -> Site {
-        Site::Pool { name: "fast".into(), backing: group("vg0") }
+    fn location() -> Location {
+        Location::Pool { name: "fast".into(), backing: group("vg0") }
     }
 
     fn group(name: &str) -> Backing {
@@ -282,8 +285,8 @@ mod tests {
     }
 
     fn reserve(id: u128) -> ClusterOp {
-        let sites = [(NODES[0], site()), (NODES[1], site())].into();
-        ClusterOp::Pool(PoolOp::Reserve { volume: VolumeId(id), home: "db".into(), sites })
+        let locations = [(NODES[0], location()), (NODES[1], location())].into();
+        ClusterOp::Pool(PoolOp::Reserve { volume: VolumeId(id), home: "db".into(), locations })
     }
 
     fn create(c: &Cluster, id: u128) -> ClusterOp {
@@ -299,8 +302,14 @@ mod tests {
 
     fn add_replica(c: &Cluster, instead_of: Option<NodeId>) -> ClusterOp {
         let expected_epoch = c.epoch();
-        let site = Some(site());
-        ClusterOp::Pool(PoolOp::AddReplica { volume: VOL, expected_epoch, node: NODES[2], site, instead_of })
+        let location = Some(location());
+        ClusterOp::Pool(PoolOp::AddReplica {
+            volume: VOL,
+            expected_epoch,
+            node: NODES[2],
+            location,
+            instead_of,
+        })
     }
 
     fn left(c: &Cluster) -> Vec<(u128, u64)> {
@@ -334,7 +343,7 @@ mod tests {
         c.must(create(&c, 21));
         c.must(ClusterOp::Pool(PoolOp::Abandon { volume: VolumeId(21) }));
         c.refused(reserve(22));
-        assert_eq!((left(&c).len(), c.state.pools.site(VolumeId(21), NODES[1])), (2, Some(&site())));
+        assert_eq!((left(&c).len(), c.state.pools.location(VolumeId(21), NODES[1])), (2, Some(&location())));
         let remove = || ClusterOp::Pool(PoolOp::Remove { name: "fast".into(), nodes: vec![NODES[1]] });
         assert!(c.refused(remove()).contains("holds a replica of db"));
         let expected_epoch = c.state.volumes[&VolumeId(21)].epoch;
@@ -380,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_leaves_each_replica_once_and_those_without_a_site_only_if_it_says_so() {
+    fn a_deletion_leaves_each_replica_once_and_those_without_a_location_only_if_it_says_so() {
         for (clears, nodes) in [(false, &[4][..]), (true, &[1, 2, 4])] {
             let mut c = pooled();
             c.must(add_replica(&c, None));

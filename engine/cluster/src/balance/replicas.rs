@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use crate::state::ClusterState;
-use crate::state::pools::Site;
+use crate::state::pools::Location;
 
 /// Two places are even if their shares differ by at most this part of the mean share.
 const TOLERANCE: f64 = 0.1;
@@ -71,9 +71,9 @@ impl<'a> Layout<'a> {
         for volume in state.volumes.values() {
             let nodes = volume.replicas.iter().map(|replica| replica.node);
             for node in nodes.filter(|node| volume.relocation.is_none_or(|it| it.from != *node)) {
-                let site = state.pools.site(volume.id, node);
-                let pool = site.and_then(Site::pool).map(String::from);
-                if pool.is_none() && (site.is_some() || has_own_disk(volume.id, node)) {
+                let location = state.pools.location(volume.id, node);
+                let pool = location.and_then(Location::pool).map(String::from);
+                if pool.is_none() && (location.is_some() || has_own_disk(volume.id, node)) {
                     layout.replicas.entry(volume.id).or_default().insert(node, None);
                 } else {
                     layout.put(volume.id, (node, pool));

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::fixture::{Cluster, VOL, member};
 use crate::placement::PlacementOp;
-use crate::pools::{Backing, PoolOp, Site};
+use crate::pools::{Backing, Location, PoolOp};
 use crate::{ClusterOp, Level};
 
 const ROOM: Room = Room { size: 1 << 40, free: 1 << 40 };
@@ -56,9 +56,9 @@ fn layout<'a>(state: &'a ClusterState, pool: Option<&str>, room: impl Fn(u64) ->
 }
 
 fn begin(c: &mut Cluster, Step { volume, from, to: (to, pool) }: Step) {
-    let site = pool.map(|name| Site::Pool { name, backing: Backing::Dir("/p".into()) });
+    let location = pool.map(|name| Location::Pool { name, backing: Backing::Dir("/p".into()) });
     let expected_epoch = c.state.volumes[&volume].epoch;
-    c.must(ClusterOp::Placement(PlacementOp::Relocate { volume, expected_epoch, from, to, site }));
+    c.must(ClusterOp::Placement(PlacementOp::Relocate { volume, expected_epoch, from, to, location }));
     propose(c, volume, ProposalKind::Join(member(to.0, 1)));
 }
 
@@ -142,7 +142,7 @@ fn replicas_change_their_pool_by_way_of_a_spare_node() {
         let mut layout = layout(&c.state, Some("fast"), |_| ROOM);
         assert_eq!(layout.empty(|(_, pool)| pool.is_none(), Some("fast")).len(), stuck);
         layout.steps.into_iter().for_each(|step| take(&mut c, step));
-        assert_eq!(c.state.pools.sites(VolumeId(100)).count(), 2 - stuck);
+        assert_eq!(c.state.pools.locations(VolumeId(100)).count(), 2 - stuck);
     }
 }
 

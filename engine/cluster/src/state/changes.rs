@@ -7,14 +7,14 @@ use blkrepl_core::types::VolumeId;
 use super::ClusterState;
 
 impl ClusterState {
-    /// The volumes that were created, deleted or changed since the state `before`: in their record, their sites, or
+    /// The volumes that were created, deleted or changed since the state `before`: in their record, their locations, or
     /// their wish for restored copies. The cost is that of the changes, unless a Raft snapshot has replaced the state
     /// in between. To follow one map alone, use its [`differences`](crate::SharedMap::differences).
     #[must_use]
     pub fn volumes_changed_since(&self, before: &Self) -> BTreeSet<VolumeId> {
         let records = self.volumes.differences(&before.volumes).map(|(id, ..)| *id);
-        let sites = self.pools.placed.differences(&before.pools.placed).map(|(id, ..)| *id);
+        let locations = self.pools.placed.differences(&before.pools.placed).map(|(id, ..)| *id);
         let restores = self.pools.restores.differences(&before.pools.restores).map(|(id, ..)| *id);
-        records.chain(sites).chain(restores).collect()
+        records.chain(locations).chain(restores).collect()
     }
 }

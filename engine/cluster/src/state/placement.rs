@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_core::types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use super::pools::Site;
+use super::pools::Location;
 use super::{ClusterState, VolumeRecord};
 use crate::level::Level;
 
@@ -31,8 +31,9 @@ pub enum PlacementOp {
         from: NodeId,
         /// The node of the new replica.
         to: NodeId,
-        /// The site there; `None`: where the node's config says.
-        site: Option<Site>,
+        /// The location there; `None`: where the node's config says.
+        #[serde(rename = "site")]
+        location: Option<Location>,
     },
 }
 

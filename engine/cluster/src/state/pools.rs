@@ -115,7 +115,7 @@ fn check_path(path: &str) -> Result<(), Refused> {
 /// Where a command has placed a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Site {
+pub enum Location {
     /// In a pool. The node makes, extends and removes the file or logical volume.
     Pool {
         /// The pool's name.
@@ -127,7 +127,7 @@ pub enum Site {
     Disk(String),
 }
 
-impl Site {
+impl Location {
     /// Checks the path or the names.
     ///
     /// # Errors
@@ -139,7 +139,7 @@ impl Site {
         }
     }
 
-    /// The pool's storage, if the site is in a pool.
+    /// The pool's storage, if the location is in a pool.
     #[must_use]
     pub fn backing(&self) -> Option<&Backing> {
         match self {
@@ -148,7 +148,7 @@ impl Site {
         }
     }
 
-    /// The pool's name, if the site is in a pool.
+    /// The pool's name, if the location is in a pool.
     #[must_use]
     pub fn pool(&self) -> Option<&str> {
         match self {
@@ -164,13 +164,14 @@ impl Site {
     }
 }
 
-/// The sites of one volume's replicas. A replica without a site lies where the config of its node says.
+/// The locations of one volume's replicas. A replica without a location lies where the config of its node says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The [stem of the volume's file names](super::VolumeRecord::file_stem()).
     pub home: String,
-    /// The sites, by node.
-    pub sites: BTreeMap<NodeId, Site>,
+    /// The locations, by node.
+    #[serde(rename = "sites")]
+    pub locations: BTreeMap<NodeId, Location>,
     /// While the volume does not exist yet: the node that leads its creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserved_by: Option<NodeId>,
@@ -187,7 +188,8 @@ pub struct Leftover {
     pub home: String,
     /// Where the replica was; `None`: where its node's config or records say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub site: Option<Site>,
+    #[serde(rename = "site")]
+    pub location: Option<Location>,
 }
 
 /// A volume's wish that a copy on a node that stays away is restored on another node.
@@ -241,13 +243,13 @@ impl PoolLimits {
     }
 }
 
-/// The pools of all nodes, and the sites of replicas.
+/// The pools of all nodes, and the locations of replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pools {
     /// The pools of each node, by name.
     pub by_node: BTreeMap<NodeId, BTreeMap<String, Backing>>,
-    /// The volumes that have a replica with a site.
+    /// The volumes that have a replica with a location.
     pub placed: SharedMap<VolumeId, Placement>,
     /// What nodes still have to clear.
     pub leftovers: Shared<Vec<Leftover>>,
@@ -279,15 +281,15 @@ impl Pools {
         self.limits.get(pool).copied().unwrap_or_default()
     }
 
-    /// The site of a replica.
+    /// The location of a replica.
     #[must_use]
-    pub fn site(&self, volume: VolumeId, node: NodeId) -> Option<&Site> {
-        self.placed.get(&volume)?.sites.get(&node)
+    pub fn location(&self, volume: VolumeId, node: NodeId) -> Option<&Location> {
+        self.placed.get(&volume)?.locations.get(&node)
     }
 
-    /// The sites of all replicas of a volume.
-    pub fn sites(&self, volume: VolumeId) -> impl Iterator<Item = &Site> {
-        self.placed.get(&volume).into_iter().flat_map(|placement| placement.sites.values())
+    /// The locations of all replicas of a volume.
+    pub fn locations(&self, volume: VolumeId) -> impl Iterator<Item = &Location> {
+        self.placed.get(&volume).into_iter().flat_map(|placement| placement.locations.values())
     }
 
     /// What a node still has to clear of its replica of a volume.
@@ -301,8 +303,8 @@ impl Pools {
     pub fn keep_only(&mut self, node: NodeId, exist: impl Fn(&VolumeId) -> bool) {
         self.by_node.retain(|of, _| *of == node);
         self.leftovers.retain(|left| left.node == node);
-        self.placed.values_mut().for_each(|placement| placement.sites.retain(|of, _| *of == node));
-        self.placed.retain(|volume, placement| exist(volume) && !placement.sites.is_empty());
+        self.placed.values_mut().for_each(|placement| placement.locations.retain(|of, _| *of == node));
+        self.placed.retain(|volume, placement| exist(volume) && !placement.locations.is_empty());
         self.restores.values_mut().for_each(|restore| restore.under_way = None);
         self.restores.retain(|volume, _| exist(volume));
     }
@@ -310,12 +312,12 @@ impl Pools {
     /// Checks a state that arrives from outside.
     pub(super) fn check(&self) -> Result<(), Refused> {
         self.by_node.values().flat_map(BTreeMap::values).try_for_each(Backing::check)?;
-        let placed = self.placed.values().flat_map(|placement| placement.sites.values());
-        placed.chain(self.leftovers.iter().flat_map(|left| &left.site)).try_for_each(Site::check)
+        let placed = self.placed.values().flat_map(|placement| placement.locations.values());
+        placed.chain(self.leftovers.iter().flat_map(|left| &left.location)).try_for_each(Location::check)
     }
 }
 
-/// A change of pools or sites.
+/// A change of pools or locations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolOp {
     /// Give nodes a pool.
@@ -334,21 +336,22 @@ pub enum PoolOp {
         /// The nodes that lose the pool.
         nodes: Vec<NodeId>,
     },
-    /// Choose the sites of a volume that is about to be created. Gives up any other creation with the same `home`.
+    /// Choose the locations of a volume that is about to be created. Gives up any other creation with the same `home`.
     Reserve {
         /// The volume.
         volume: VolumeId,
         /// The stem of its file names.
         home: String,
-        /// The sites, by node.
-        sites: BTreeMap<NodeId, Site>,
+        /// The locations, by node.
+        #[serde(rename = "sites")]
+        locations: BTreeMap<NodeId, Location>,
     },
     /// Give up the creation of a volume. Has no effect if the volume exists.
     Abandon {
         /// The volume.
         volume: VolumeId,
     },
-    /// Add an empty replica at a site.
+    /// Add an empty replica at a location.
     AddReplica {
         /// The volume.
         volume: VolumeId,
@@ -356,8 +359,9 @@ pub enum PoolOp {
         expected_epoch: Epoch,
         /// A data node.
         node: NodeId,
-        /// The site; `None`: where the node's config says.
-        site: Option<Site>,
+        /// The location; `None`: where the node's config says.
+        #[serde(rename = "site")]
+        location: Option<Location>,
         /// The node whose copy the new replica [restores](Restore).
         instead_of: Option<NodeId>,
     },

@@ -16,8 +16,8 @@ use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 use crate::operations::status::status_of_members;
+use crate::operations::volume::locations::Wish;
 use crate::operations::volume::replicas::{self, Placing};
-use crate::operations::volume::sites::Wish;
 use crate::operations::volume::{batch, removal};
 
 /// The leader takes the next step of a move whose volume has not changed for so long.
@@ -43,8 +43,8 @@ pub(super) async fn begin(
     let wish = Wish { disk: None, pool: pool.as_deref() };
     let placing =
         Placing { overwrite: false, as_file: false, wish, instead_of: Some(from), leaves_pool: false };
-    let (site, _warning) = replicas::examine(&ops.cluster, &state, record, to, placing).await?;
-    let op = PlacementOp::Relocate { volume, expected_epoch: record.epoch, from, to, site };
+    let (location, _warning) = replicas::examine(&ops.cluster, &state, record, to, placing).await?;
+    let op = PlacementOp::Relocate { volume, expected_epoch: record.epoch, from, to, location };
     let text = format!("moves {}", describe(&state, &step));
     if !replicas::is_overtaken(&ops.cluster, ClusterOp::Placement(op)).await? {
         ops.events.record(Some(&record.name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));

@@ -21,7 +21,7 @@ use blkrepl_cluster::health::{FindingKey, FindingKind, Subject};
 use blkrepl_cluster::security::Security;
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
-use blkrepl_disks::pool::SitedReplica;
+use blkrepl_disks::pool::LocatedReplica;
 
 use super::mirrors;
 use crate::cluster::reports::OwnReplicas;
@@ -138,12 +138,12 @@ impl Gathered<'_> {
         pools.chain(reported().filter(|one| one.pool.is_none()).cloned()).collect()
     }
 
-    /// Where a replica lies, as its node has measured it. Of an absent node, the cluster state may know the site.
+    /// Where a replica lies, as its node has measured it. Of an absent node, the cluster state may know the location.
     fn place(&self, v: &VolumeRecord, node: NodeId) -> Option<PlaceView> {
         self.answers.get(&node).and_then(|a| a.place(v.id)).cloned().or_else(|| {
-            let site = self.state.pools.site(v.id, node)?.clone();
-            let pool = site.pool().map(Into::into);
-            let path = SitedReplica { volume: v.id, node, home: v.file_stem().into(), site }.path();
+            let location = self.state.pools.location(v.id, node)?.clone();
+            let pool = location.pool().map(Into::into);
+            let path = LocatedReplica { volume: v.id, node, home: v.file_stem().into(), location }.path();
             Some(PlaceView { path: path.to_string_lossy().into(), pool, taken_bytes: None, deleted: false })
         })
     }

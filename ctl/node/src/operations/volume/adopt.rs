@@ -25,7 +25,7 @@ use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 
 use super::begin::{Begun, Described, begin};
-use super::sites::Wish;
+use super::locations::Wish;
 use super::{create, reservation, spec};
 use crate::cluster::calls::payload::Location;
 use crate::cluster::calls::{self, Call};
@@ -101,7 +101,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
     let mut new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes.clone())? };
     let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
     for node in nodes.into_iter().filter(|node| !places.contains_key(node)) {
-        new.sites.extend(wish.site(&state, node, None)?.map(|site| (node, site)));
+        new.locations.extend(wish.location(&state, node, None)?.map(|location| (node, location)));
     }
     let mut described = Described::of(ops, wanted, &new).await?;
     new.known = reservation::supersede(ops, new.file_stem()).await?;
@@ -110,8 +110,8 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
     let found = plan.look(wish).await?;
     plan.judge(&found).await?;
     let sums = described.fit(&plan.state, name, found.iter().find(|(_, it)| it.is_tight).map(|(id, _)| *id));
-    for (node, site) in &plan.new.sites {
-        super::room::claim(&ops.cluster, *node, name, Some(site), size, 0).await?;
+    for (node, location) in &plan.new.locations {
+        super::room::claim(&ops.cluster, *node, name, Some(location), size, 0).await?;
     }
     let _hold = reservation::reserve(ops, &mut plan.new).await?;
     let id = plan.new.id;
@@ -180,7 +180,7 @@ impl AdoptionPlan<'_> {
         let mut found = BTreeMap::new();
         let mut away = Vec::new();
         for id in self.new.replicas.clone() {
-            if self.new.sites.contains_key(&id) {
+            if self.new.locations.contains_key(&id) {
                 let call = calls::Examine { new: Box::new(self.new.clone()), overwrite: false };
                 let findings = match self.ops.cluster.call(id, call, create::examine_timeout(&self.new)).await
                 {
@@ -190,7 +190,7 @@ impl AdoptionPlan<'_> {
                         continue;
                     }
                 };
-                create::settle_site(&mut self.new, &self.state, id, wish, &findings)?;
+                create::settle_location(&mut self.new, &self.state, id, wish, &findings)?;
                 if findings.configured.is_none() {
                     found.insert(id, findings);
                     continue;

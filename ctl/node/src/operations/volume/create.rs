@@ -19,7 +19,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
-use blkrepl_cluster::pools::{PoolOp, Site};
+use blkrepl_cluster::pools::{Location, PoolOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
@@ -27,15 +27,15 @@ use blkrepl_core::types::{
 use blkrepl_disks::files::{self, NewVolume};
 use blkrepl_disks::inspect::{self, Inspection};
 use blkrepl_disks::orphan_files;
-use blkrepl_disks::pool::{Provided, SitedReplica};
+use blkrepl_disks::pool::{LocatedReplica, Provided};
 use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
 
 use super::begin::{Begun, Described, begin};
+use super::locations::{self, Wish};
 use super::reservation::{self, Plan};
 use super::room;
-use super::sites::{self, Wish};
 use crate::cluster::asker;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_node;
@@ -131,13 +131,13 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
     Ok(done(&ops.cluster, plan.new.id, with_service_note(text, is_served)))
 }
 
-/// Chooses the sites of a new volume on the nodes `named`, has the nodes inspect them, and reserves the sites.
+/// Chooses the locations of a new volume on the nodes `named`, has the nodes inspect them, and reserves the locations.
 async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) -> Result<Plan, Refusal> {
     let state = ops.state();
     let (first, nodes) = replicas(&state, named)?;
     let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
-    let sites = sites::of_new(&state, wanted, &nodes)?;
-    let mut new = NewVolume { sites, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
+    let locations = locations::of_new(&state, wanted, &nodes)?;
+    let mut new = NewVolume { locations, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
     let mut described = Described::of(ops, wanted, &new).await?;
     if !wanted.dry_run {
         new.known = reservation::supersede(ops, new.file_stem()).await?;
@@ -147,9 +147,11 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
     let mut results = ops.cluster.call_all(asked, examine_timeout(&new)).await;
     results.sort_by_key(|(id, _)| *id);
     for (id, result) in &results {
-        let wish = sites::wish_for(wanted, &state, *id);
+        let wish = locations::wish_for(wanted, &state, *id);
         match result {
-            Ok(found) if asker::current().is_some() && is_configured(found, new.sites.contains_key(id)) => {
+            Ok(found)
+                if asker::current().is_some() && is_configured(found, new.locations.contains_key(id)) =>
+            {
                 let text = format!(
                     "{} keeps a disk for the name {}; choose another name",
                     state.node_label(*id),
@@ -157,7 +159,7 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
                 );
                 return Err(RefusalKind::Denied.with(text));
             }
-            Ok(findings) => settle_site(&mut new, &state, *id, wish, findings)?,
+            Ok(findings) => settle_location(&mut new, &state, *id, wish, findings)?,
             Err(CallError::Unanswered(why)) if wish.disk.is_some() => return Err(why.clone()),
             Err(_) => {}
         }
@@ -189,8 +191,8 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
 }
 
 /// True if the node's config names the place of the replica, which may hold data.
-fn is_configured(found: &Inspection, has_site: bool) -> bool {
-    found.configured.is_some() || !has_site && !found.is_unnamed && found.refusal.is_none()
+fn is_configured(found: &Inspection, has_location: bool) -> bool {
+    found.configured.is_some() || !has_location && !found.is_unnamed && found.refusal.is_none()
 }
 
 /// Claims room on all nodes, or on none.
@@ -203,12 +205,19 @@ async fn claim_room(
     let mut nodes = Vec::new();
     let mut claimed = Ok(());
     for (&node, asked) in &survey.asked {
-        let site = new.sites.get(&node);
-        if claimed.is_ok() && matches!(asked, Examination::Found(found) if site.is_some() || found.is_unnamed)
+        let location = new.locations.get(&node);
+        if claimed.is_ok()
+            && matches!(asked, Examination::Found(found) if location.is_some() || found.is_unnamed)
         {
-            claimed =
-                room::claim(&ops.cluster, node, &new.name, site, wanted.size, wanted.fill_bytes.unwrap_or(0))
-                    .await;
+            claimed = room::claim(
+                &ops.cluster,
+                node,
+                &new.name,
+                location,
+                wanted.size,
+                wanted.fill_bytes.unwrap_or(0),
+            )
+            .await;
             nodes.push(node);
         }
     }
@@ -220,11 +229,11 @@ async fn claim_room(
 
 /// How long a node may take to inspect the place for its replica.
 pub(crate) fn examine_timeout(new: &NewVolume) -> Duration {
-    if new.sites.values().any(Site::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT }
+    if new.locations.values().any(Location::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT }
 }
 
-/// Drops the site on a node whose node.toml names a place for the replica. Fails if the operator has named that site.
-pub(crate) fn settle_site(
+/// Drops the location on a node whose node.toml names a place for the replica. Fails if the operator has named that location.
+pub(crate) fn settle_location(
     new: &mut NewVolume,
     state: &ClusterState,
     node: NodeId,
@@ -240,7 +249,7 @@ pub(crate) fn settle_site(
             configured.display()
         )));
     }
-    new.sites.remove(&node);
+    new.locations.remove(&node);
     Ok(())
 }
 
@@ -256,8 +265,8 @@ pub(crate) fn new_volume(
     let lineage = LineageId(random_id().map_err(Refusal::failed)?);
     let home = state.new_home(name);
     let name = name.to_string();
-    let sites = BTreeMap::new();
-    Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, sites, known: None })
+    let locations = BTreeMap::new();
+    Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, locations, known: None })
 }
 
 /// Creates the first member's files, commits the volume, and returns whether it is served in time. After
@@ -510,12 +519,12 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     ops.volumes.clear_home(new.file_stem()).await;
     let me = ops.cluster.me();
     let state = ops.state();
-    let sited = SitedReplica::of_new(&new, me.node);
-    if let Some(why) = sited.as_ref().and_then(|sited| sited.site.check().err()) {
+    let located = LocatedReplica::of_new(&new, me.node);
+    if let Some(why) = located.as_ref().and_then(|located| located.location.check().err()) {
         return refused(&why.to_string());
     }
-    let configured = sited.as_ref().and_then(|sited| sited.overruled_by(&ops.config)).map(Into::into);
-    let sited = if configured.is_none() { sited } else { None };
+    let configured = located.as_ref().and_then(|located| located.overruled_by(&ops.config)).map(Into::into);
+    let located = if configured.is_none() { located } else { None };
     let Some(cluster) = state.cluster else { return refused("the cluster is not formed yet") };
     if let Some(home) = new.home.as_ref().filter(|home| !overwrite && ops.config.volumes.contains_key(*home))
     {
@@ -530,13 +539,14 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     let neighbours = ops.volumes.neighbours(new.file_stem());
     let id = new.id;
     let section = ops.config.volumes.get(new.file_stem());
-    let is_unnamed = sited.is_none() && section.is_none_or(|paths| paths.data.is_none());
-    let at_site = sited.map(|sited| (sited.place(&ops.config).called(&ops.config, &new.name), sited));
+    let is_unnamed = located.is_none() && section.is_none_or(|paths| paths.data.is_none());
+    let at_location =
+        located.map(|located| (located.place(&ops.config).called(&ops.config, &new.name), located));
     let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
-        let mut findings = match &at_site {
-            Some((place, sited)) => sited.examine(place, &new, &neighbours),
+        let mut findings = match &at_location {
+            Some((place, located)) => located.examine(place, &new, &neighbours),
             None => {
                 inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
             }
@@ -551,8 +561,9 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
         if let Some(store) = new.geometry.store()
             && findings.refusal.is_none()
         {
-            let (place, sited) = at_site.map_or((place, None), |(place, sited)| (place, Some(sited)));
-            let at = StoreLocation::new(place, sited, neighbours);
+            let (place, located) =
+                at_location.map_or((place, None), |(place, located)| (place, Some(located)));
+            let at = StoreLocation::new(place, located, neighbours);
             let fits = at.check_free().and_then(|()| at.room(new.geometry.size())?.check(store.size));
             findings.refusal = fits.err().map(|why| why.to_string());
         }
@@ -588,13 +599,13 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
             files::FilesError::Unfit(why.text)
         })
     };
-    match asked.sites.get(&me.node) {
+    match asked.locations.get(&me.node) {
         None => task::spawn_blocking(make)
             .await
             .map_err(|e| Refusal::failed(format!("making the files panicked: {e}")))??,
-        Some(site) => {
+        Some(location) => {
             pools::catch_up(&ops.cluster, asked.known).await?;
-            if site.is_lvm() && ops.volumes.zero_first(&asked)?.is_some() {
+            if location.is_lvm() && ops.volumes.zero_first(&asked)?.is_some() {
                 return Err(Refusal::failed(
                     "it has restarted since it zeroed the logical volume; repeat the command",
                 ));

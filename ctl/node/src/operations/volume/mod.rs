@@ -1,4 +1,4 @@
-//! Operations on a volume, one file for each command. `readers`, `removal`, `reservation`, `retry`, `sites`, `stored`
+//! Operations on a volume, one file for each command. `readers`, `removal`, `reservation`, `retry`, `locations`, `stored`
 //! and `ways` are steps that several commands share.
 
 pub(crate) mod adopt;
@@ -9,6 +9,7 @@ pub(crate) mod create;
 pub(crate) mod fill;
 pub(crate) mod grant;
 pub(crate) mod handover;
+pub(crate) mod locations;
 mod placement;
 pub(crate) mod promote;
 pub(crate) mod readers;
@@ -23,7 +24,6 @@ mod resync;
 pub(crate) mod retry;
 mod room;
 pub(crate) mod settings;
-pub(crate) mod sites;
 pub(crate) mod snapshot_space;
 mod spec;
 mod stored;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
 
+use super::locations::Wish;
 use super::room::check_booking;
-use super::sites::Wish;
 use crate::cluster::lookup::check_level;
 use crate::exports::client_host::named_host;
 use crate::operations::{Operations, pools};
@@ -71,7 +71,7 @@ impl Measured {
         for node in data_nodes(state).filter(|node| is_wanted(*node)) {
             let pending = promised.iter().filter(|(on, _)| *on == node);
             let more = pending.fold(size, |sum, (_, size)| sum.saturating_add(*size));
-            match self.room_of(state, node, wish.site(state, node, volume), (more, needed)) {
+            match self.room_of(state, node, wish.location(state, node, volume), (more, needed)) {
                 Ok((has_pool, mut room)) => {
                     let here = new.iter().chain(promised).filter(|(on, _)| *on == node);
                     room.promised_bytes =
@@ -99,15 +99,15 @@ impl Measured {
         &self,
         state: &ClusterState,
         node: NodeId,
-        site: Result<Option<Site>, Refusal>,
+        location: Result<Option<Location>, Refusal>,
         (more, needed): (u64, u64),
     ) -> Result<(bool, Room), Refusal> {
         let label = state.node_label(node);
-        let site = site?;
+        let location = location?;
         if !state.does_full_part(node) {
             return Err(Refusal::failed(format!("{label} is drained or leaving")));
         }
-        let pool = site.as_ref().and_then(Site::pool);
+        let pool = location.as_ref().and_then(Location::pool);
         let storage =
             self.storage.get(&node).into_iter().flatten().find(|storage| storage.pool.as_deref() == pool);
         let storage = storage.ok_or_else(|| Refusal::failed(format!("{label} does not answer")))?;

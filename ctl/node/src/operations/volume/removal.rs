@@ -168,7 +168,7 @@ pub(crate) async fn readers(cluster: &Cluster, volume: &VolumeRecord) -> String 
 /// the files unless it can tell whose they are, or a command has placed them. Empty if there is no such replica.
 pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[NodeId]) -> String {
     let mut keep = Vec::new();
-    for &id in nodes.iter().filter(|id| cluster.state().pools.site(volume.id, **id).is_none()) {
+    for &id in nodes.iter().filter(|id| cluster.state().pools.location(volume.id, **id).is_none()) {
         let report = cluster.report_on(id, volume.id, STATUS_CALL_TIMEOUT).await.ok();
         let replica = report.as_ref().and_then(|report| report.of(volume.id));
         if replica.is_some_and(|replica| replica.status.is_none() && replica.failure.is_some()) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::{NodeReplace, ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
-use blkrepl_cluster::pools::{PoolOp, Site};
+use blkrepl_cluster::pools::{Location, PoolOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
@@ -16,8 +16,8 @@ use blkrepl_disks::inspect::Inspection;
 
 use super::batch;
 use super::handover::{begin_at_primary, do_move};
+use super::locations::{self, Wish};
 use super::removal::{self, RemovalOptions};
-use super::sites::{self, Wish};
 use super::users::{let_holder_leave, used_by};
 use super::{create, room, stored};
 use crate::cluster::lookup::{find_node, find_volume};
@@ -88,14 +88,18 @@ pub(crate) async fn add_on(
         return Ok(done(&ops.cluster, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
-        let (site, warning) = examine(&ops.cluster, state, record, on, placing).await?;
+        let (location, warning) = examine(&ops.cluster, state, record, on, placing).await?;
         let expected_epoch = record.epoch;
         let instead_of = placing.instead_of;
-        let op = match (site, instead_of) {
+        let op = match (location, instead_of) {
             (None, None) => ClusterOp::AddReplica { volume: id, expected_epoch, node: on },
-            (site, _) => {
-                ClusterOp::Pool(PoolOp::AddReplica { volume: id, expected_epoch, node: on, site, instead_of })
-            }
+            (location, _) => ClusterOp::Pool(PoolOp::AddReplica {
+                volume: id,
+                expected_epoch,
+                node: on,
+                location,
+                instead_of,
+            }),
         };
         if is_overtaken(&ops.cluster, op).await? {
             return Ok(changing(&ops.cluster, record).going());
@@ -136,7 +140,7 @@ pub(crate) async fn pass_on(
     request: &NodeReplace,
 ) -> Result<Option<Done>, Refusal> {
     let NodeReplace { lost, as_file, .. } = *request;
-    sites::check_replacement(state, request, old, new)?;
+    locations::check_replacement(state, request, old, new)?;
     let served_in = |view: &StatusView| -> BTreeSet<String> {
         view.volumes.iter().filter(|v| v.serving).map(|v| v.name.clone()).collect()
     };
@@ -156,8 +160,9 @@ pub(crate) async fn pass_on(
                 if record.member(new).is_some_and(|member| ops.state().is_newest(member)) {
                     return remove_from(&ops, &record, old).await;
                 }
-                let wish = sites::wish_of_replacement(&request, &record.name);
-                let leaves_pool = state.pools.site(record.id, old).is_some_and(|site| site.pool().is_some());
+                let wish = locations::wish_of_replacement(&request, &record.name);
+                let leaves_pool =
+                    state.pools.location(record.id, old).is_some_and(|location| location.pool().is_some());
                 add_on(
                     &ops,
                     &state,
@@ -285,18 +290,19 @@ pub(crate) fn how_far(view: &StatusView, replica: &ReplicaView) -> String {
 }
 
 /// Inspects the file or disk for a new replica on the node `on`. Fails if that file or disk is unfit, or holds content
-/// that the operator has not agreed to overwrite. Returns the site, and a warning for the operator.
+/// that the operator has not agreed to overwrite. Returns the location, and a warning for the operator.
 pub(crate) async fn examine(
     cluster: &Cluster,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
     placing: Placing<'_>,
-) -> Result<(Option<Site>, Option<String>), Refusal> {
+) -> Result<(Option<Location>, Option<String>), Refusal> {
     let name = &record.name;
     let on_name = state.node_label(on);
     let Placing { overwrite, as_file, wish, leaves_pool, .. } = placing;
-    let site = if as_file && !wish.is_named() { None } else { wish.site(state, on, Some(record.id))? };
+    let location =
+        if as_file && !wish.is_named() { None } else { wish.location(state, on, Some(record.id))? };
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
     let mut new = NewVolume {
@@ -307,22 +313,22 @@ pub(crate) async fn examine(
         lineage: record.lineage,
         adopted: false,
         home: record.home.clone(),
-        sites: site.map(|site| (on, site)).into_iter().collect(),
+        locations: location.map(|location| (on, location)).into_iter().collect(),
         known: state.pools.leftover(record.id, on).map(|_| state.applied),
     };
     let call = calls::Examine { new: Box::new(new.clone()), overwrite };
     let findings = cluster.call(on, call, create::examine_timeout(&new)).await?;
-    create::settle_site(&mut new, state, on, wish, &findings)?;
+    create::settle_location(&mut new, state, on, wish, &findings)?;
     match findings {
         Inspection { refusal: Some(refusal), .. } => Err(Refusal::failed(format!("{on_name}: {refusal}"))),
         Inspection { content: Some(content), .. } if !overwrite => {
-            let site = match new.sites.get(&on) {
-                Some(Site::Disk(path)) => format!(" --disk {on_name}:{path}"),
+            let location = match new.locations.get(&on) {
+                Some(Location::Disk(path)) => format!(" --disk {on_name}:{path}"),
                 _ => wish.pool.map_or_else(String::new, |pool| format!(" --pool {pool}")),
             };
             Err(RefusalKind::InUse.with(format!(
                 "{on_name}: {content}, and would be overwritten with volume {name}. Nothing was changed there. To \
-                 give up what is there: `blkrepl volume add-replica {name} --on {on_name}{site} --overwrite`"
+                 give up what is there: `blkrepl volume add-replica {name} --on {on_name}{location} --overwrite`"
             )))
         }
         Inspection { warning, is_unnamed, .. } => {
@@ -346,12 +352,12 @@ pub(crate) async fn examine(
                      pool (`blkrepl pool add`){or}"
                 )));
             }
-            let site = new.sites.remove(&on);
-            if site.is_some() || is_unnamed {
+            let location = new.locations.remove(&on);
+            if location.is_some() || is_unnamed {
                 let bytes = room::taken_by_primary(cluster, record).await.unwrap_or(0);
-                room::claim(cluster, on, name, site.as_ref(), record.geometry.size(), bytes).await?;
+                room::claim(cluster, on, name, location.as_ref(), record.geometry.size(), bytes).await?;
             }
-            Ok((site, warning.map(|warning| format!("{on_name}: {warning}"))))
+            Ok((location, warning.map(|warning| format!("{on_name}: {warning}"))))
         }
     }
 }
@@ -611,7 +617,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         nodes.iter().partition(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
     let unopened = removal::unopened(&ops.cluster, record, &present).await;
     let (later, away): (Vec<NodeId>, Vec<NodeId>) =
-        away.iter().partition(|id| clears || state.pools.site(record.id, **id).is_some());
+        away.iter().partition(|id| clears || state.pools.location(record.id, **id).is_some());
     let [later, away] =
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
     ops.cluster.submit(op).await?;

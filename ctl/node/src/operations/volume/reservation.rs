@@ -1,4 +1,4 @@
-//! The reservation of a new volume's sites, from before any storage is made until the volume is committed.
+//! The reservation of a new volume's locations, from before any storage is made until the volume is committed.
 //!
 //! The node that leads a creation gives the reservation up when the creation fails, is not continued, or was ended by a
 //! restart. The nodes then remove what they have made. A later creation with the same name does the same at once.
@@ -58,7 +58,7 @@ impl Reservations {
         lock(&self.paused).push((Instant::now(), plan));
     }
 
-    /// The creation that this request has begun earlier, if its sites are still reserved.
+    /// The creation that this request has begun earlier, if its locations are still reserved.
     pub(crate) fn resume(&self, wanted: &VolumeCreate, state: &ClusterState) -> Option<Plan> {
         let mut paused = lock(&self.paused);
         paused.retain(|(_, plan)| state.pools.placed.contains_key(&plan.new.id));
@@ -77,14 +77,15 @@ pub(crate) async fn supersede(ops: &Operations, home: &str) -> Result<Option<Log
     }
 }
 
-/// Reserves the sites of a new volume, if it has any, for as long as the result is kept.
+/// Reserves the locations of a new volume, if it has any, for as long as the result is kept.
 pub(crate) async fn reserve(ops: &Operations, new: &mut NewVolume) -> Result<Option<Arc<VolumeId>>, Refusal> {
-    if new.sites.is_empty() {
+    if new.locations.is_empty() {
         return Ok(None);
     }
     let hold = Arc::new(new.id);
     lock(&ops.reservations.holds).push(Arc::downgrade(&hold));
-    let op = PoolOp::Reserve { volume: new.id, home: new.file_stem().into(), sites: new.sites.clone() };
+    let op =
+        PoolOp::Reserve { volume: new.id, home: new.file_stem().into(), locations: new.locations.clone() };
     new.known = Some(pools::submit(&ops.cluster, op).await?);
     Ok(Some(hold))
 }
@@ -92,7 +93,7 @@ pub(crate) async fn reserve(ops: &Operations, new: &mut NewVolume) -> Result<Opt
 /// Has the first replica's node make and zero its logical volume, if it needs one. Returns the bytes that are zeroed if
 /// that takes longer than one request.
 pub(crate) async fn zero_first(ops: &Operations, plan: &Plan) -> Result<Option<u64>, Refusal> {
-    if !plan.new.sites.get(&plan.first).is_some_and(|site| site.is_lvm()) {
+    if !plan.new.locations.get(&plan.first).is_some_and(|location| location.is_lvm()) {
         return Ok(None);
     }
     let give_up = Instant::now() + STEP_TIMEOUT;

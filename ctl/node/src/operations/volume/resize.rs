@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterOp, Level, Prepared, VolumeRecord};
 use blkrepl_core::meta::{Area, GrowthWrites as MetaGrowth, SUPERBLOCKS_END, sums_file_len};
 use blkrepl_core::types::{Epoch, Geometry, Growth, NodeId, ReplicaSlot, VolumeId};
 use blkrepl_disks::drbd;
 use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbours};
-use blkrepl_disks::pool::SitedReplica;
+use blkrepl_disks::pool::LocatedReplica;
 use blkrepl_host::task;
 
 use super::snapshot_space;
@@ -143,11 +143,11 @@ async fn grow_all(
     }
     wait_new_size(&ops.cluster, id, size).await;
     let state = ops.state();
-    let sited: Vec<NodeId> =
-        state.nodes.keys().copied().filter(|node| state.pools.site(id, *node).is_some()).collect();
+    let located: Vec<NodeId> =
+        state.nodes.keys().copied().filter(|node| state.pools.location(id, *node).is_some()).collect();
     // So that `status` shows the room that is left. The command does not wait for that.
     let measuring = Arc::clone(ops);
-    task::spawn(async move { pools::measure(&measuring, &sited, state.applied).await });
+    task::spawn(async move { pools::measure(&measuring, &located, state.applied).await });
     // Read the size again: a concurrent resize may have made the volume larger still.
     let geometry = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry;
     let size = geometry.size();
@@ -191,8 +191,11 @@ impl<'a> Answers<'a> {
         let asked =
             record.replicas.iter().map(|r| (r.node, r.node, calls::Grow { volume, size, task })).collect();
         let mut answers = BTreeMap::new();
-        let limit =
-            if state.pools.sites(volume).any(Site::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT };
+        let limit = if state.pools.locations(volume).any(Location::is_lvm) {
+            POOL_CALL_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        };
         for (id, result) in cluster.call_all(asked, limit).await {
             answers.insert(id, result.map(|growing| *growing).map_err(Refusal::from));
         }
@@ -288,13 +291,13 @@ async fn grow(
         .volumes
         .get(&volume)
         .ok_or_else(|| Refusal::failed(format!("{} knows no such volume", ops.config.name)))?;
-    let to = record.geometry.of_size(size).map_err(|error| Refusal::failed(error))?;
+    let to = record.geometry.of_size(size).map_err(Refusal::failed)?;
     let me = ops.config.id;
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
     let place = ops.volumes.place(record);
     let neighbours = ops.volumes.neighbours(record.file_stem());
-    let pooled = ops.volumes.sited(&state, volume).filter(|replica| replica.site.is_lvm());
+    let pooled = ops.volumes.located(&state, volume).filter(|replica| replica.location.is_lvm());
     let looking =
         task::spawn_blocking(move || look(&place, pooled.as_ref(), &to, &others, &neighbours, task));
     let looked =
@@ -336,7 +339,7 @@ async fn grow(
 /// What keeps the replica from growing.
 fn look(
     place: &Place,
-    pooled: Option<&SitedReplica>,
+    pooled: Option<&LocatedReplica>,
     to: &Geometry,
     others: &[(ReplicaSlot, Epoch)],
     neighbours: &Neighbours,

@@ -14,11 +14,11 @@ use blkrepl_cluster::pools::Restore;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 
+use super::locations::Wish;
 use super::placement::Measured;
 use super::removal::{self, RemovalOptions};
 use super::replicas::{self, Placing};
 use super::room;
-use super::sites::Wish;
 use crate::cluster::calls;
 use crate::cluster::pages::Scope;
 use crate::events::NewEvent;
@@ -155,7 +155,7 @@ async fn take(
     let whole = volume.geometry.size() + volume.geometry.store_size();
     let needed = room::taken_by_primary(&ops.cluster, volume).await.unwrap_or(whole);
     let measured = Measured::now(ops, is_free).await;
-    let leaves_pool = state.pools.site(volume.id, away).is_some_and(|site| site.pool().is_some());
+    let leaves_pool = state.pools.location(volume.id, away).is_some_and(|location| location.pool().is_some());
     let (mut fit, unfit) =
         measured.rank(state, wish, Some(volume.id), (volume.geometry.size(), needed), &[], is_free);
     let mut reasons = Vec::from_iter(unfit.into_iter().map(|why| why.text));

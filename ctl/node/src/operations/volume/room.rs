@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{StorageKind, StorageView};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_disks::files::NewVolume;
@@ -72,7 +72,7 @@ pub(super) fn check_booking(
 ) -> Result<(), Refusal> {
     let limits = state.pools.limits_of(pool);
     let is_there = |v: &&VolumeRecord| {
-        v.name != volume && state.pools.site(v.id, node).and_then(Site::pool) == Some(pool)
+        v.name != volume && state.pools.location(v.id, node).and_then(Location::pool) == Some(pool)
     };
     let booked =
         || state.volumes.values().filter(is_there).fold(more, |sum, v| sum.saturating_add(v.geometry.size()));
@@ -89,20 +89,20 @@ pub(super) fn check_booking(
     )))
 }
 
-/// Fails if a node has no room for a volume of this `size` with `bytes` of data. `site` is `None` for the
+/// Fails if a node has no room for a volume of this `size` with `bytes` of data. `location` is `None` for the
 /// node's own directory.
 pub(super) async fn claim(
     cluster: &Cluster,
     node: NodeId,
     volume: &str,
-    site: Option<&Site>,
+    location: Option<&Location>,
     size: u64,
     bytes: u64,
 ) -> Result<(), Refusal> {
     let state = cluster.state();
-    let pool = site.and_then(Site::pool);
+    let pool = location.and_then(Location::pool);
     let has_limit = pool.is_some_and(|pool| state.pools.limits_of(pool).overbook_percent > 0);
-    if bytes == 0 && !has_limit || matches!(site, Some(Site::Disk(_))) || state.level < Level::SPECS {
+    if bytes == 0 && !has_limit || matches!(location, Some(Location::Disk(_))) || state.level < Level::SPECS {
         return Ok(());
     }
     let call = calls::ClaimRoom { volume: volume.into(), pool: pool.map(Into::into), size, bytes };
@@ -128,9 +128,10 @@ pub(super) async fn claim_for(
     bytes: u64,
 ) -> Result<(), Refusal> {
     let state = cluster.state();
-    for (node, site) in state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.sites)
+    for (node, location) in
+        state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.locations)
     {
-        claim(cluster, *node, &volume.name, Some(site), size, bytes).await?;
+        claim(cluster, *node, &volume.name, Some(location), size, bytes).await?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store, StoreGrowth};
 use blkrepl_disks::store::StoreRoom;
@@ -43,8 +43,11 @@ impl<'a> Reports<'a> {
         let meant = replicas.filter(|node| nodes.contains(node) || record.member(*node).is_some());
         let asked =
             meant.map(|node| (node, node, calls::Reserve { volume, known: state.applied, step })).collect();
-        let limit =
-            if state.pools.sites(volume).any(Site::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT };
+        let limit = if state.pools.locations(volume).any(Location::is_lvm) {
+            POOL_CALL_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        };
         let results = ops.cluster.call_all(asked, limit).await.into_iter();
         let reports =
             results.map(|(node, result)| (node, result.map(|report| *report).map_err(Refusal::from)));

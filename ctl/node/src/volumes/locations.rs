@@ -16,7 +16,7 @@ use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{ReplicaStatus, VolumeId};
 use blkrepl_disks::files::{FilesError, NewVolume};
 use blkrepl_disks::inspect::Neighbours;
-use blkrepl_disks::pool::{Provided, SitedReplica};
+use blkrepl_disks::pool::{LocatedReplica, Provided};
 use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::task;
 use tokio::time::Instant;
@@ -34,9 +34,9 @@ const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::
 /// Why a leftover stays for the time being.
 pub(super) const LAST_COPY: &str = "no node serves its volume, so it may be the last copy";
 
-/// The work on the sites of this node.
+/// The work on the locations of this node.
 #[derive(Default)]
-pub(super) struct SiteWork {
+pub(super) struct LocationWork {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The logical volumes that are being made for the first replicas of new volumes.
     firsts: Mutex<BTreeMap<VolumeId, Arc<Zeroing>>>,
@@ -50,7 +50,7 @@ struct Zeroing {
     end: OnceLock<Result<(), Refusal>>,
 }
 
-impl SiteWork {
+impl LocationWork {
     /// Notes a failure, and returns true if it is the first in a row.
     fn failed(&self, volume: VolumeId) -> bool {
         let mut retries = lock(&self.retries);
@@ -66,11 +66,11 @@ impl SiteWork {
 
 impl Volumes {
     /// This node's replica of a volume, if a command has placed it.
-    pub(crate) fn sited(&self, state: &ClusterState, volume: VolumeId) -> Option<SitedReplica> {
+    pub(crate) fn located(&self, state: &ClusterState, volume: VolumeId) -> Option<LocatedReplica> {
         let node = self.cluster.config.id;
         let placement = state.pools.placed.get(&volume)?;
-        let site = placement.sites.get(&node)?.clone();
-        Some(SitedReplica { volume, node, home: placement.home.clone(), site })
+        let location = placement.locations.get(&node)?.clone();
+        Some(LocatedReplica { volume, node, home: placement.home.clone(), location })
     }
 
     /// Where the snapshot space of a volume's replica lies on this node.
@@ -80,7 +80,7 @@ impl Volumes {
         volume: &VolumeRecord,
         neighbours: Neighbours,
     ) -> StoreLocation {
-        StoreLocation::new(self.place(volume), self.sited(state, volume.id), neighbours)
+        StoreLocation::new(self.place(volume), self.located(state, volume.id), neighbours)
     }
 
     /// Runs a step in its turn, on a thread that may block.
@@ -88,7 +88,7 @@ impl Volumes {
         self: &Arc<Self>,
         step: impl FnOnce(&Self, &ClusterState) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, FilesError> {
-        let turn = Arc::clone(&self.site_work.turn).lock_owned().await;
+        let turn = Arc::clone(&self.location_work.turn).lock_owned().await;
         let this = Arc::clone(self);
         let done = task::spawn_blocking(move || {
             let _turn = turn;
@@ -108,11 +108,11 @@ impl Volumes {
         overwrite: bool,
     ) -> Result<Provided, FilesError> {
         self.clear_home(home).await;
-        if self.sited(&self.cluster.state(), id).is_none() {
+        if self.located(&self.cluster.state(), id).is_none() {
             return Ok(Provided::Nothing);
         }
         let provided =
-            self.in_turn(move |this, state| match (this.sited(state, id), state.volumes.get(&id)) {
+            self.in_turn(move |this, state| match (this.located(state, id), state.volumes.get(&id)) {
                 (Some(replica), Some(v)) => {
                     replica.provide(&this.cluster.config, v.geometry.size(), overwrite)
                 }
@@ -120,24 +120,24 @@ impl Volumes {
             });
         let provided = provided.await;
         if matches!(provided, Err(FilesError::Pool(_))) {
-            self.site_work.failed(id);
+            self.location_work.failed(id);
         } else {
-            lock(&self.site_work.retries).remove(&id);
+            lock(&self.location_work.retries).remove(&id);
         }
         provided
     }
 
-    /// Runs a step for the first replica of a new volume, after providing its storage. Fails unless the volume's sites
+    /// Runs a step for the first replica of a new volume, after providing its storage. Fails unless the volume's locations
     /// are still reserved.
     pub(crate) async fn with_first<T: Send + 'static>(
         self: &Arc<Self>,
         new: &NewVolume,
-        step: impl FnOnce(SitedReplica, Provided) -> Result<T, FilesError> + Send + 'static,
+        step: impl FnOnce(LocatedReplica, Provided) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, FilesError> {
         let id = new.id;
         let size = new.geometry.size();
         self.in_turn(move |this, state| {
-            let replica = if state.volumes.contains_key(&id) { None } else { this.sited(state, id) };
+            let replica = if state.volumes.contains_key(&id) { None } else { this.located(state, id) };
             let replica = replica.ok_or_else(|| FilesError::Unfit("this creation was given up".into()))?;
             let provided = replica.provide(&this.cluster.config, size, false)?;
             if provided == Provided::Nothing {
@@ -151,7 +151,7 @@ impl Volumes {
     /// Begins to make and zero the logical volume for the first replica of a new volume, unless that has begun. Returns
     /// the bytes that are zeroed so far, or `None` when it is ready.
     pub(crate) fn zero_first(self: &Arc<Self>, new: &NewVolume) -> Result<Option<u64>, Refusal> {
-        let mut firsts = lock(&self.site_work.firsts);
+        let mut firsts = lock(&self.location_work.firsts);
         let zeroing = firsts.entry(new.id).or_insert_with(|| {
             let zeroing = Arc::<Zeroing>::default();
             let this = Arc::clone(self);
@@ -175,7 +175,7 @@ impl Volumes {
         let zeroed = task::spawn_blocking(move || {
             replica.zero(size, |done| {
                 zeroing.done.store(done, Ordering::Relaxed);
-                !self.cluster.is_stopping() && self.sited(&self.cluster.state(), replica.volume).is_some()
+                !self.cluster.is_stopping() && self.located(&self.cluster.state(), replica.volume).is_some()
             })
         });
         Ok(zeroed.await.map_err(|error| Refusal::failed(format!("zeroing it panicked: {error}")))??)
@@ -189,9 +189,9 @@ impl Volumes {
         }
         let cleared = self.in_turn(move |this, state| {
             let left = state.pools.leftover(volume, this.cluster.config.id).cloned();
-            let Some(Leftover { node, volume, home, site }) = left else { return Ok(None) };
-            match site {
-                Some(site) => SitedReplica { volume, node, home, site }.clear(&this.cluster.config),
+            let Some(Leftover { node, volume, home, location }) = left else { return Ok(None) };
+            match location {
+                Some(location) => LocatedReplica { volume, node, home, location }.clear(&this.cluster.config),
                 None => this.clear_unplaced(volume, &home),
             }
             .map(Some)
@@ -238,7 +238,7 @@ impl Volumes {
             return Vec::new();
         }
         let slots = self.lock();
-        let firsts = lock(&self.site_work.firsts);
+        let firsts = lock(&self.location_work.firsts);
         let is_idle = |id| !slots.contains_key(id) && firsts.get(id).is_none_or(|z| z.end.get().is_some());
         let mine = state.pools.leftovers.iter().filter(|left| left.node == me.node && is_idle(&left.volume));
         mine.map(|left| (left.volume, left.home.clone())).collect()
@@ -254,7 +254,7 @@ impl Volumes {
             Ok(Some(end)) => {
                 record(EventKind::ReplicaGone, format!("this node has no such replica any more; {end}"));
             }
-            Err(why) if self.site_work.failed(volume) => {
+            Err(why) if self.location_work.failed(volume) => {
                 record(EventKind::PoolFailed, format!("a former replica is not removed yet: {why}"));
             }
             Ok(None) | Err(_) => {}
@@ -272,7 +272,7 @@ impl Volumes {
             // After the change of a broken disk, the old files are never found. That must not keep the volume from this
             // node: a new replica examines what is in its way.
             if has_failed
-                && left.is_some_and(|left| left.site.is_none())
+                && left.is_some_and(|left| left.location.is_none())
                 && state.volumes.contains_key(&volume)
             {
                 self.end_leftover(volume).await;
@@ -280,25 +280,25 @@ impl Volumes {
         }
         if !leftovers.is_empty() {
             // A step that has begun before the leftover ended would take the new replica's files for the old ones.
-            drop(self.site_work.turn.lock().await);
+            drop(self.location_work.turn.lock().await);
         }
     }
 
     /// Clears leftovers, and opens the replicas again that their pool has kept from starting, until the node stops.
-    pub(crate) async fn follow_sites(self: Arc<Self>) {
+    pub(crate) async fn follow_locations(self: Arc<Self>) {
         while !self.cluster.is_stopping() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let state = self.cluster.state();
-            let work = &self.site_work;
-            let has_site = |id: &VolumeId| state.pools.site(*id, self.cluster.config.id).is_some();
+            let work = &self.location_work;
+            let has_location = |id: &VolumeId| state.pools.location(*id, self.cluster.config.id).is_some();
             let is_left = |id: &VolumeId| state.pools.leftover(*id, self.cluster.config.id).is_some();
-            let is_reserved = |id: &VolumeId| has_site(id) && !state.volumes.contains_key(id);
+            let is_reserved = |id: &VolumeId| has_location(id) && !state.volumes.contains_key(id);
             lock(&work.firsts).retain(|id, zeroing| is_reserved(id) || zeroing.end.get().is_none());
-            lock(&work.retries).retain(|id, _| has_site(id) || is_left(id));
+            lock(&work.retries).retain(|id, _| has_location(id) || is_left(id));
             for (volume, home) in self.idle_leftovers().into_iter().filter(|(id, _)| work.is_due(*id)) {
                 self.clear_idle(volume, &home).await;
             }
-            let waiting: Vec<VolumeId> = lock(&work.retries).keys().copied().filter(has_site).collect();
+            let waiting: Vec<VolumeId> = lock(&work.retries).keys().copied().filter(has_location).collect();
             for id in waiting.into_iter().filter(|id| work.is_due(*id)) {
                 let failed = |slot: &&super::ReplicaEntry| matches!(slot.phase, SlotPhase::Failed(_));
                 let home = self.lock().get(&id).filter(failed).map(|slot| slot.home.clone());

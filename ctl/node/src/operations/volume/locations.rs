@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use blkrepl_api::request::{NodeReplace, VolumeCreate};
 use blkrepl_api::{NodePath, Refusal, RefusalKind};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level};
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use crate::cluster::lookup::{check_level, find_node, find_volume};
 
-/// What an operator has said about the site of a replica.
+/// What an operator has said about the location of a replica.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Wish<'a> {
     /// The file or disk, which takes precedence.
@@ -20,43 +20,43 @@ pub(crate) struct Wish<'a> {
 }
 
 impl Wish<'_> {
-    /// Whether the operator has named a site. Otherwise, the node's config takes precedence over its pools.
+    /// Whether the operator has named a location. Otherwise, the node's config takes precedence over its pools.
     pub(crate) fn is_named(self) -> bool {
         self.disk.is_some() || self.pool.is_some()
     }
 
-    /// The site on `node`; `None`: the node has no pool. Of several pools, the one is taken in which the existing
+    /// The location on `node`; `None`: the node has no pool. Of several pools, the one is taken in which the existing
     /// `volume` has its other replicas.
-    pub(crate) fn site(
+    pub(crate) fn location(
         self,
         state: &ClusterState,
         node: NodeId,
         volume: Option<VolumeId>,
-    ) -> Result<Option<Site>, Refusal> {
+    ) -> Result<Option<Location>, Refusal> {
         if self.is_named() {
             check_level(state, Level::HEALTH, "place a replica with --pool or --disk")?;
         }
         let label = state.node_label(node);
         if let Some(NodePath { node: named, path }) = self.disk {
-            let site = Site::Disk(path.to_string_lossy().into());
-            site.check().map_err(Refusal::invalid)?;
+            let location = Location::Disk(path.to_string_lossy().into());
+            location.check().map_err(Refusal::invalid)?;
             // `node replace` puts the name of a volume before that of the node.
             if named.rsplit('=').next() != Some(&label) {
                 return Err(RefusalKind::Invalid
                     .with(format!("--disk names {named}, and the replica goes to {label}")));
             }
-            return Ok(Some(site));
+            return Ok(Some(location));
         }
         let all: Vec<_> = state.pools.of(node).collect();
         let used: Vec<&str> =
-            volume.into_iter().flat_map(|id| state.pools.sites(id)).filter_map(Site::pool).collect();
+            volume.into_iter().flat_map(|id| state.pools.locations(id)).filter_map(Location::pool).collect();
         let fits = |name: &str| {
             self.pool.map_or_else(|| all.len() == 1 || used.contains(&name), |pool| pool == name)
         };
         let names = || all.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
         match (all.iter().find(|(name, _)| fits(name)), self.pool) {
             (Some(&(name, backing)), _) => {
-                Ok(Some(Site::Pool { name: name.clone(), backing: backing.clone() }))
+                Ok(Some(Location::Pool { name: name.clone(), backing: backing.clone() }))
             }
             (None, None) if all.is_empty() => Ok(None),
             (None, None) => Err(RefusalKind::Invalid
@@ -85,7 +85,7 @@ pub(crate) fn wish_of_replacement<'a>(request: &'a NodeReplace, volume: &str) ->
     Wish { disk: find(Some(volume)).or_else(|| find(None)), pool: request.pool.as_deref() }
 }
 
-/// Fails unless each volume that `node replace` has yet to copy has a site, and each `--disk` is for one volume.
+/// Fails unless each volume that `node replace` has yet to copy has a location, and each `--disk` is for one volume.
 pub(crate) fn check_replacement(
     state: &ClusterState,
     request: &NodeReplace,
@@ -107,18 +107,18 @@ pub(crate) fn check_replacement(
         let wish = wish_of_replacement(request, &volume.name);
         unnamed += usize::from(wish.disk.is_some_and(|disk| volume_of(disk).is_none()));
         if wish.is_named() || !request.as_file {
-            wish.site(state, new, Some(volume.id))?;
+            wish.location(state, new, Some(volume.id))?;
         }
     }
     if unnamed > 1 { invalid() } else { Ok(()) }
 }
 
-/// The sites of a new volume's replicas.
+/// The locations of a new volume's replicas.
 pub(crate) fn of_new(
     state: &ClusterState,
     wanted: &VolumeCreate,
     nodes: &[NodeId],
-) -> Result<BTreeMap<NodeId, Site>, Refusal> {
+) -> Result<BTreeMap<NodeId, Location>, Refusal> {
     for (at, NodePath { node, .. }) in wanted.disks.iter().enumerate() {
         if !nodes.contains(&find_node(state, node)?) {
             return Err(Refusal::invalid(format!("{node} gets no replica; name it in --replicas, too")));
@@ -127,9 +127,11 @@ pub(crate) fn of_new(
             return Err(Refusal::invalid(format!("{node} gets one replica; name one file or disk there")));
         }
     }
-    let mut sites = BTreeMap::new();
+    let mut locations = BTreeMap::new();
     for &node in nodes {
-        sites.extend(wish_for(wanted, state, node).site(state, node, None)?.map(|site| (node, site)));
+        locations.extend(
+            wish_for(wanted, state, node).location(state, node, None)?.map(|location| (node, location)),
+        );
     }
-    Ok(sites)
+    Ok(locations)
 }
