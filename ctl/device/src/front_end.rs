@@ -67,7 +67,7 @@ pub(crate) trait FrontEnd {
     fn is_there(&self) -> io::Result<bool>;
 
     /// Makes the files in /run again that the device has lost.
-    fn restore(&self) {}
+    fn remake_files(&self) {}
 
     /// The device's request counters; `None` if they cannot be read.
     fn progress(&self) -> Option<RequestCounters>;

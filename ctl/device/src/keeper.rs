@@ -177,7 +177,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
                 lost = !self.reconnect(dead, interrupt)?;
                 continue;
             }
-            self.restore();
+            self.remake_files();
             self.look_ahead();
             let told = self.front.wait_dead(WATCH_INTERVAL)?;
             dead = self.is_dead(told);
@@ -189,9 +189,9 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
     }
 
     /// Makes lost files in /run again.
-    fn restore(&mut self) {
-        self.front.restore();
-        self.recorder.restore();
+    fn remake_files(&mut self) {
+        self.front.remake_files();
+        self.recorder.remake_files();
     }
 
     /// Gives the device a connection to the primary. `dead`: the device is known to have no connection. False if the
@@ -201,7 +201,7 @@ impl<'a, F: FrontEnd + ?Sized> Keeper<'a, F> {
         let mut warnings = Throttle::new(WARNING_INTERVAL);
         self.recorder.searching();
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
-            self.restore();
+            self.remake_files();
             let found = self.locator.find();
             let gone = self.lost_snapshot(&found);
             let outdated = gone.is_none()

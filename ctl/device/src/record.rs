@@ -112,8 +112,8 @@ impl Recorder {
     }
 
     /// Makes the files again after /run was cleared or full.
-    pub(crate) fn restore(&mut self) {
-        self.lock.restore();
+    pub(crate) fn remake_files(&mut self) {
+        self.lock.remake_files();
         if self.failed || !self.file.exists() {
             self.write();
         }
@@ -357,7 +357,7 @@ mod tests {
         let mut recorder = Recorder::locked(&dir, volume).unwrap();
         recorder.waiting("a long reason", true);
         std::fs::remove_dir_all(&dir).unwrap();
-        recorder.restore();
+        recorder.remake_files();
         assert_eq!(keeper(&dir, volume), Some(std::process::id()));
         assert_eq!(read(&dir, volume).as_ref(), Some(recorder.last()));
         std::fs::create_dir(recorder.file.with_extension("new")).unwrap();

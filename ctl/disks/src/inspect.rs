@@ -47,7 +47,7 @@ pub struct Inspection {
     /// node.toml names no place, so the replica would be a file in the node's directory.
     #[serde(default)]
     pub is_unnamed: bool,
-    /// The path that node.toml names, if the command has chosen another site. The inspection is of this path.
+    /// The path that node.toml names, if the command has chosen another location. The inspection is of this path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub configured: Option<PathBuf>,
     /// Checksums would take more than a quarter of the space that is free beside the metadata.

@@ -43,7 +43,7 @@ use crate::operations::history::Historian;
 use crate::operations::mirror::runner;
 use crate::operations::node::join;
 use crate::operations::snapshot::scheduler;
-use crate::operations::volume::{reservation, restore, verify};
+use crate::operations::volume::{rebuild, reservation, verify};
 use crate::operations::{Operations, balance, clone, health, hosts, reload, senders};
 use crate::paths::{Paths, probe};
 use crate::peers::dialer::Dialer;
@@ -296,7 +296,7 @@ fn start_tasks(
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::vacate::tidy(Arc::clone(operations)));
     tasks.spawn(crate::monitor::devices::watch(Arc::clone(cluster)));
-    tasks.spawn(restore::follow(Arc::clone(operations)));
+    tasks.spawn(rebuild::follow(Arc::clone(operations)));
     tasks.spawn(balance::relocation::finish_abandoned(Arc::clone(operations)));
     tasks.spawn(balance::writer::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());

@@ -72,7 +72,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     }
 
     /// Returns the volumes that leave a standby to the recovery point [P39]. Returns those that have no snapshot.
-    pub(crate) async fn restore_leaving(&self, record: &Mirror) -> Result<Vec<VolumeId>> {
+    pub(crate) async fn roll_back_leaving(&self, record: &Mirror) -> Result<Vec<VolumeId>> {
         let mut partial = Vec::new();
         for id in record.leaving() {
             let site = self.site.with(vec![id]);

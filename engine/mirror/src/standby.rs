@@ -168,7 +168,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             self.tidy(&self.site.points().await?, &[], None).await?;
         }
         let record = self.record()?;
-        let partial = self.restore_leaving(&record).await?;
+        let partial = self.roll_back_leaving(&record).await?;
         let point = self.site.new_id()?;
         self.site.cut(Cut { id: point, time: pass.time, keeps: Keeps::Content }).await?;
         let points = self.same_points(&position.standby_lineages).await?;

@@ -229,7 +229,7 @@ impl Peers {
         let reply = self.exchange(node, hint, request, limit, sent).await?;
         if (reply.from.node, reply.from.store) != (node, store) {
             // Another node may have this address now, so make the next call try the wanted node's next address.
-            self.turn_away(node, None);
+            self.try_next_address(node, None);
         }
         if let ReplyBody::Refused(reason) = reply.body {
             return Err(CallError::Refused { node, reason });
@@ -375,14 +375,14 @@ impl Peers {
         match timeout_at(deadline, self.greet_and_transact(node, &mut stream, request)).await {
             Ok(Ok(reply)) => self.finish(node, request, stream, reply),
             Ok(Err(e)) => {
-                self.turn_away(node, Some(&addr));
+                self.try_next_address(node, Some(&addr));
                 Err(unreachable(node, &addr, &e.to_string()))
             }
             Err(_) => {
                 // If the node answered recently, it is probably just busy. Keep this address, because its other address
                 // is likely to be out of date.
                 if !self.answered_within(node, ADDRESS_SILENCE_TIMEOUT) {
-                    self.turn_away(node, Some(&addr));
+                    self.try_next_address(node, Some(&addr));
                 }
                 Err(CallError::Timeout(node))
             }
@@ -459,7 +459,7 @@ impl Peers {
 
     /// Makes the next call use the node's next address, because the node does not answer at the current address. `addr`
     /// is the address that failed, if known: nothing changes if another call has already moved on from it.
-    fn turn_away(&self, node: NodeId, addr: Option<&str>) {
+    fn try_next_address(&self, node: NodeId, addr: Option<&str>) {
         let mut targets = lock(&self.inner.targets);
         let Some(target) = targets.get_mut(&node) else { return };
         let present = target.addrs.get(target.turn % target.addrs.len().max(1));

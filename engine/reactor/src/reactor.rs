@@ -126,7 +126,7 @@ impl Reactor {
             ]
             .into_iter()
             .fold(None, Nanos::earlier);
-            self.io.turn_beyond(quiet, deadline, &mut done)?;
+            self.io.enter_beyond(quiet, deadline, &mut done)?;
             for completion in done.drain(..) {
                 if completion.token == RingToken::Wake {
                     self.wake_up(&mut woken);

@@ -495,7 +495,7 @@ impl Io {
     /// Submits the operations of all users of the ring, waits for a completion or the deadline, and appends all
     /// completions to `out`. The first `quiet` completions do not end the wait: they belong to sends that complete on
     /// submission and cause no further work.
-    pub(super) fn turn_beyond(
+    pub(super) fn enter_beyond(
         &mut self,
         quiet: usize,
         deadline: Option<Nanos>,
@@ -743,7 +743,7 @@ mod tests {
             there.write_all(&bytes).unwrap();
         });
         let mut done = Vec::new();
-        io.turn_beyond(1, Some(within(Duration::from_secs(60))), &mut done).unwrap();
+        io.enter_beyond(1, Some(within(Duration::from_secs(60))), &mut done).unwrap();
         answer.join().unwrap();
         assert_eq!(
             done.iter().map(|d| d.result).collect::<Vec<_>>(),
@@ -756,7 +756,7 @@ mod tests {
         queue.push_head(|out| out.extend_from_slice(b"out"));
         io.send(&here, queue.take().unwrap(), true, RingToken::ClientSend(ConnId(1)));
         done.clear();
-        io.turn_beyond(1, Some(within(Duration::from_millis(20))), &mut done).unwrap();
+        io.enter_beyond(1, Some(within(Duration::from_millis(20))), &mut done).unwrap();
         assert_eq!(done.len(), 1);
     }
 
@@ -772,7 +772,7 @@ mod tests {
             let deadline = within(Duration::from_millis(20));
             // The timers of one deadline may complete separately, so loop until none is pending.
             while boot_time() < deadline || !io.ring.borrow().alarm.is_idle() {
-                io.turn_beyond(want - 1, Some(deadline), &mut done).unwrap();
+                io.enter_beyond(want - 1, Some(deadline), &mut done).unwrap();
             }
             assert!(done.is_empty(), "a timer is nobody's completion");
         }
@@ -787,7 +787,7 @@ mod tests {
         io.watch_shutdown(&here, RingToken::Wake);
         there.shutdown(std::net::Shutdown::Both).unwrap();
         let mut done = Vec::new();
-        io.turn_beyond(0, Some(within(Duration::from_secs(3600))), &mut done).unwrap();
+        io.enter_beyond(0, Some(within(Duration::from_secs(3600))), &mut done).unwrap();
         assert_eq!((done.len(), io.in_kernel()), (1, 0), "a timer keeps nobody from stopping");
         drop(io);
         assert_eq!(there.read(&mut [0; 1]).unwrap(), 0);

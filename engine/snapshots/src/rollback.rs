@@ -68,7 +68,7 @@ impl Shared {
         });
         // The volume may have grown since. It keeps its size, and the new space reads as zeroes again.
         for offset in (size..volume_size).step_by(ROUND_LEN_MAX as usize) {
-            self.restore(&[(offset, ROUND_LEN_MAX.min(volume_size - offset), None)]).await;
+            self.write_back(&[(offset, ROUND_LEN_MAX.min(volume_size - offset), None)]).await;
         }
         let mut slot = 0;
         let mut unreadable_bytes = 0;
@@ -87,11 +87,11 @@ impl Shared {
                     }
                 }
             }
-            self.restore(&round).await;
+            self.write_back(&round).await;
             self.breathe().await;
         }
         if self.with(|state| state.table.stretches.may_serve(number)) {
-            self.restore_stretches(&target).await;
+            self.zero_stretches(&target).await;
         }
         self.flush().await;
         self.commit(|_, catalog| catalog.rollback.take()).await;
@@ -100,7 +100,7 @@ impl Shared {
     }
 
     /// Zeroes the chunks that the target has in stretches. A stretch is mostly untouched, so this follows the changes.
-    async fn restore_stretches(&self, target: &Record) {
+    async fn zero_stretches(&self, target: &Record) {
         // Until the members are equal, another one may have a write that is not among this one's changes [P10].
         self.until(|state| state.view.may_cut.then_some(())).await;
         let Ok(Answer::Changes(changes)) = self.compare(target.point.id, None).await else {
@@ -130,7 +130,8 @@ impl Shared {
             }
             let round = layout.ranges(chunks.into_iter(), size);
             self.with(|state| state.rolled_back.1 += round.iter().map(|(_, len)| len).sum::<u64>());
-            self.restore(&Vec::from_iter(round.into_iter().map(|(offset, len)| (offset, len, None)))).await;
+            self.write_back(&Vec::from_iter(round.into_iter().map(|(offset, len)| (offset, len, None))))
+                .await;
             self.breathe().await;
         }
     }
@@ -160,9 +161,9 @@ impl Shared {
     }
 
     /// Writes ranges of the live volume, and repeats that until it succeeds.
-    async fn restore(&self, ranges: &[Restored]) {
+    async fn write_back(&self, ranges: &[OldRange]) {
         loop {
-            let ask = |(offset, len, bytes): &Restored| {
+            let ask = |(offset, len, bytes): &OldRange| {
                 self.ask(
                     *offset,
                     bytes.clone().map_or(Work::Zero(*len), |bytes| Work::Write { bytes, fua: false }),
@@ -183,11 +184,11 @@ impl Shared {
 }
 
 /// The offset and length of a range, and its content unless that is zeroes.
-type Restored = (u64, u64, Option<Vec<u8>>);
+type OldRange = (u64, u64, Option<Vec<u8>>);
 
 /// Splits content into ranges of zeroes and of data, so that the holes of a snapshot become holes again.
-fn split_zeroes(offset: u64, bytes: &[u8], chunk_len: u64) -> Vec<Restored> {
-    let mut ranges: Vec<Restored> = Vec::new();
+fn split_zeroes(offset: u64, bytes: &[u8], chunk_len: u64) -> Vec<OldRange> {
+    let mut ranges: Vec<OldRange> = Vec::new();
     for (at, content) in (offset..).step_by(chunk_len as usize).zip(bytes.chunks(chunk_len as usize)) {
         let is_hole = is_zero(content);
         if ranges.last().is_none_or(|(.., data)| data.is_none() != is_hole) {

@@ -77,7 +77,7 @@ options! {
         #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
         restore_after_s: u64 as Patience,
         Keeping {
-            read: |state, volume| state.pools.restores.get(&volume.id).map_or(0, |restore| restore.after_s),
+            read: |state, volume| state.pools.rebuilds.get(&volume.id).map_or(0, |rebuild| rebuild.after_s),
             write: |volume, _, seconds| {
                 let seconds = (seconds > 0).then_some(seconds);
                 Some(ClusterOp::Pool(PoolOp::RestoreAfter { volume, seconds }))

@@ -36,7 +36,7 @@ pub fn keep(export: &str) -> Result<()> {
         while kept.slot.hold().map(|_held| kept.is_wanted() && !kept.slot.is_unmapped())? {
             run_keeper(&mut kept).context("cannot start `blkrepl map`")?;
             sleep(RETRY_INTERVAL);
-            kept.restore().unwrap_or_else(|why| tracing::warn!("cannot make lost files again: {why:#}"));
+            kept.remake_files().unwrap_or_else(|why| tracing::warn!("cannot make lost files again: {why:#}"));
         }
         anyhow::Ok(())
     });
@@ -71,7 +71,7 @@ impl Kept {
     }
 
     /// Makes the files again that the slot has lost.
-    fn restore(&mut self) -> Result<()> {
+    fn remake_files(&mut self) -> Result<()> {
         let slot = &self.slot;
         let lock = self.lock.metadata()?;
         // Until the keeper of a ublk device has its files back, the slot would count as unmapped.
@@ -117,7 +117,7 @@ fn run_keeper(kept: &mut Kept) -> io::Result<()> {
         let mut looked = Instant::now();
         while kept.is_wanted() && !keeper.has_ended()? {
             if kept.device.is_none() || looked.elapsed() >= WATCH_INTERVAL {
-                let _is_tried_again = kept.restore();
+                let _is_tried_again = kept.remake_files();
                 looked = Instant::now();
             }
             sleep(RETRY_INTERVAL * 2);

@@ -28,7 +28,7 @@ pub(super) struct KeeperLock {
 
 impl KeeperLock {
     /// Makes the file again if it is lost.
-    pub(super) fn restore(&mut self) {
+    pub(super) fn remake_files(&mut self) {
         let name = lock_of(&self.volume);
         if !self.dir.join(&name).exists()
             && std::fs::create_dir_all(&self.dir).is_ok()

@@ -136,13 +136,13 @@ impl UblkDevice {
         let file = File::options().read(true).write(true).open(format!("/dev/ublkc{}", self.id.index))?;
         // While the file is open, the index cannot pass to another device.
         self.is_there()?.then_some(()).ok_or(io::ErrorKind::NotFound)?;
-        self.restore();
+        self.remake_files();
         let _may_be_the_first = fs::remove_file(self.entry.socket());
         Ok((file, UnixListener::bind(self.entry.socket())?))
     }
 
     /// Replaces a lost socket, if `holder` has the queue.
-    fn restore_socket(&self, holder: &Holder) {
+    fn remake_socket(&self, holder: &Holder) {
         let path = self.entry.socket();
         if !path.exists()
             && let Ok(listener) = UnixListener::bind(&path)
@@ -202,7 +202,7 @@ impl UblkDevice {
         let primary = if self.only_relays { None } else { Holder::behind(connection, index)? };
         if let Some(primary) = primary {
             self.thread = None;
-            self.restore_socket(&primary);
+            self.remake_socket(&primary);
             if Holder::of(index).is_none() {
                 self.recover(&primary)?;
             }
@@ -263,7 +263,7 @@ impl FrontEnd for UblkDevice {
         Ok(exists && !record::has_ended(RUN_DIR.as_ref(), &self.identity))
     }
 
-    fn restore(&self) {
+    fn remake_files(&self) {
         let DeviceIdentity { volume, .. } = &self.identity;
         if self.entry.identity().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
             && stamp(self.id.index).is_ok_and(|now| now == self.stamp)
@@ -272,7 +272,7 @@ impl FrontEnd for UblkDevice {
             tracing::warn!("{} was lost, and is made again", self.entry.dir.display());
             self.entry.save_command();
         }
-        self.holder.iter().for_each(|holder| self.restore_socket(holder));
+        self.holder.iter().for_each(|holder| self.remake_socket(holder));
     }
 
     fn progress(&self) -> Option<RequestCounters> {

@@ -370,7 +370,7 @@ fn is_reader(state: &ClusterState, volume: VolumeId, applicant: Applicant) -> Op
 }
 
 /// Why a client is denied write access.
-enum Turned {
+enum Denial {
     /// Another client has the volume, or this client was evicted. Both may change.
     Held(WaitReply),
     /// The attachment cannot be decided, the client's tenure is over, or the volume is gone.
@@ -417,14 +417,14 @@ pub(crate) async fn admit(
     loop {
         match try_admit(attachments, volume, applicant).await {
             Ok(ticket) => return Ok(ticket),
-            Err(Turned::Away(refusal)) => return Err(refusal),
-            Err(Turned::Held(held)) if Instant::now() < give_up && !held.at_once => {
+            Err(Denial::Away(refusal)) => return Err(refusal),
+            Err(Denial::Held(held)) if Instant::now() < give_up && !held.at_once => {
                 tokio::time::sleep(HOLDER_INTERVAL).await;
             }
-            Err(Turned::Held(WaitReply { why, reader: Some(client), .. })) => {
+            Err(Denial::Held(WaitReply { why, reader: Some(client), .. })) => {
                 return let_read(attachments, volume, applicant, Serves::Live, client, why);
             }
-            Err(Turned::Held(held)) => return Err(ExportRefusal::Policy(held.why)),
+            Err(Denial::Held(held)) => return Err(ExportRefusal::Policy(held.why)),
         }
     }
 }
@@ -523,7 +523,7 @@ pub(crate) fn only_reads(
         return Some(why);
     }
     match judge(attachments, state, record, applicant) {
-        Err(Turned::Held(WaitReply { why, reader: Some(_), .. })) => Some(why),
+        Err(Denial::Held(WaitReply { why, reader: Some(_), .. })) => Some(why),
         _ => None,
     }
 }
@@ -535,7 +535,7 @@ fn judge(
     state: &ClusterState,
     record: &VolumeRecord,
     applicant: Applicant,
-) -> Result<(String, Option<u64>, bool), Turned> {
+) -> Result<(String, Option<u64>, bool), Denial> {
     let session = applicant.session.map(|session| session.id);
     let host = applicant_name(state, record, attachments.cluster.config.id, applicant);
     // A client without structured replies (the kernel) must be attached at once: it cannot be told later that it may
@@ -548,21 +548,21 @@ fn judge(
         // have to handle that themselves.
         let named = if record.shared { None } else { tenure };
         if let Some(why) = named.and_then(|mine| record.outlived(&client, mine)) {
-            return Err(Turned::Away(ExportRefusal::Tenure(why)));
+            return Err(Denial::Away(ExportRefusal::Tenure(why)));
         }
         if let Some(why) = record.grant_bars(&client) {
-            return Err(Turned::Away(ExportRefusal::Policy(why)));
+            return Err(Denial::Away(ExportRefusal::Policy(why)));
         }
         let returns = tenure.is_some() || connected.holds(&client);
         if let Some(why) = mirror_bars(state, record, &client, returns) {
-            return Err(Turned::Held(WaitReply { why, reader: can_wait.then_some(client), at_once: true }));
+            return Err(Denial::Held(WaitReply { why, reader: can_wait.then_some(client), at_once: true }));
         }
         let now = Instant::now();
         if let Some(why) = connected.refusal(record, &client, now) {
             let may_read = can_wait && connected.pause(record, &client, now).is_none();
             let at_work = may_read && record.holder().is_some_and(|holder| connected.holds(holder));
             let at_once = at_work && connected.reads(&client);
-            return Err(Turned::Held(WaitReply { why, reader: at_work.then_some(client), at_once }));
+            return Err(Denial::Held(WaitReply { why, reader: at_work.then_some(client), at_once }));
         }
         // A client that reconnects to its existing attachment is a writer at once, even if it does not write for a
         // while.
@@ -595,7 +595,7 @@ async fn try_admit(
     attachments: &Arc<Attachments>,
     volume: VolumeId,
     applicant: Applicant,
-) -> Result<Ticket, Turned> {
+) -> Result<Ticket, Denial> {
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let state = attachments.cluster.state();
@@ -613,7 +613,7 @@ async fn try_admit(
         ClientConnection { needs, origin, ..ClientConnection::new(client.clone(), session, writes) };
     let Some(key) = attachments.register(volume, connection) else {
         let why = format!("volume {} was detached from {client} just now", record.name);
-        return Err(Turned::Held(WaitReply { why, reader: None, at_once: false }));
+        return Err(Denial::Held(WaitReply { why, reader: None, at_once: false }));
     };
     let unwritten =
         || attachments.cluster.state().volumes.get(&volume).is_some_and(VolumeRecord::is_unwritten);
@@ -626,8 +626,8 @@ async fn try_admit(
     Ok(Ticket::new(attachments, volume, key, Grant { tenure, read_only: None }, write_request))
 }
 
-fn find(state: &ClusterState, volume: VolumeId) -> Result<&VolumeRecord, Turned> {
-    let gone = || Turned::Away(ExportRefusal::Unknown("the volume is gone".into()));
+fn find(state: &ClusterState, volume: VolumeId) -> Result<&VolumeRecord, Denial> {
+    let gone = || Denial::Away(ExportRefusal::Unknown("the volume is gone".into()));
     state.volumes.get(&volume).ok_or_else(gone)
 }
 
@@ -639,12 +639,12 @@ async fn settle_on(
     client: &str,
     tenure: Option<u64>,
     writes: bool,
-) -> Result<(), Turned> {
+) -> Result<(), Denial> {
     let in_doubt = attachments.of(record.id, |connected| connected.in_doubt);
     let is_first = writes && record.is_unwritten();
     if !record.lets_in(client) || is_first || (in_doubt && !record.admits_several()) {
         let attached = attach(attachments, record, client, tenure, writes).await;
-        attached.map_err(|why| Turned::Away(ExportRefusal::Policy(why.text)))?;
+        attached.map_err(|why| Denial::Away(ExportRefusal::Policy(why.text)))?;
         attachments.follow(&attachments.cluster.state(), record.id);
     }
     Ok(())
@@ -656,36 +656,36 @@ async fn claim(attachments: &Arc<Attachments>, volume: VolumeId, key: ClientKey)
     loop {
         match try_claim(attachments, volume, key).await {
             Ok(()) => return true,
-            Err(Turned::Held(held)) if Instant::now() < give_up && !held.at_once => {
+            Err(Denial::Held(held)) if Instant::now() < give_up && !held.at_once => {
                 tokio::time::sleep(HOLDER_INTERVAL).await;
             }
-            Err(Turned::Held(held)) => {
+            Err(Denial::Held(held)) => {
                 tracing::info!("a client that was let in before may not write now: {}", held.why);
                 return false;
             }
             // Retry without a deadline here: the connection is closed if its write waits too long [R24], and that ends
             // this loop.
-            Err(Turned::Away(_)) if attachments.connection(volume, key).is_some() => {
+            Err(Denial::Away(_)) if attachments.connection(volume, key).is_some() => {
                 tokio::time::sleep(AGREE_INTERVAL).await;
             }
-            Err(Turned::Away(_)) => return false,
+            Err(Denial::Away(_)) => return false,
         }
     }
 }
 
-async fn try_claim(attachments: &Attachments, volume: VolumeId, key: ClientKey) -> Result<(), Turned> {
+async fn try_claim(attachments: &Attachments, volume: VolumeId, key: ClientKey) -> Result<(), Denial> {
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let state = attachments.cluster.state();
     attachments.follow(&state, volume);
     let record = find(&state, volume)?;
-    let gone = || Turned::Away(ExportRefusal::Policy("its connection is closed".into()));
+    let gone = || Denial::Away(ExportRefusal::Policy("its connection is closed".into()));
     let connection = attachments.connection(volume, key).ok_or_else(gone)?;
     // A connection that was admitted as a writer also gets here, before the first write of its tenure. Only a
     // connection that has so far been a reader can be outdated.
     let client = connection.client;
     let outdated = connection.outdated && !connection.writes;
-    let held = |why| Turned::Held(WaitReply { why, reader: None, at_once: outdated });
+    let held = |why| Denial::Held(WaitReply { why, reader: None, at_once: outdated });
     if outdated && !record.admits_several() {
         return Err(held(format!(
             "another client host was let in to write to volume {} since {client} connected; what {client} has read may \

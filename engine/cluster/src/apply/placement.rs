@@ -30,10 +30,10 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
             Ok(None)
         }
         PlacementOp::Relocate { volume, expected_epoch, from, to, location } => {
-            let is_restored = state.pools.restores.get(&volume).is_some_and(|it| it.under_way.is_some());
+            let is_rebuilt = state.pools.rebuilds.get(&volume).is_some_and(|it| it.under_way.is_some());
             let record = find(state, volume)?;
             if record.epoch == expected_epoch
-                && (is_restored || record.relocation.is_some() || record.replica(from).is_none())
+                && (is_rebuilt || record.relocation.is_some() || record.replica(from).is_none())
             {
                 return Err(Refused::Busy(format!(
                     "the replicas of volume {} are changing; try again",

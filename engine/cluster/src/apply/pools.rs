@@ -12,7 +12,7 @@ use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::pools::{
     Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Location, Placement, PoolOp, RESERVATIONS_MAX,
-    RESTORE_AFTER_S, Restore, check_new_pool,
+    RESTORE_AFTER_S, Rebuild, check_new_pool,
 };
 
 /// `origin` is the node that requested the change.
@@ -36,8 +36,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
                 };
                 state.pools.placed.get_or_insert_with(volume, new).locations.insert(node, location);
             }
-            if let (Some(away), Some(restore)) = (instead_of, state.pools.restores.get_mut(&volume)) {
-                restore.under_way = Some((away, node));
+            if let (Some(away), Some(rebuild)) = (instead_of, state.pools.rebuilds.get_mut(&volume)) {
+                rebuild.under_way = Some((away, node));
             }
             return Ok(epoch);
         }
@@ -155,12 +155,12 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
         return Err(Refused::NoSuchVolume(volume.to_string()));
     }
     match seconds {
-        None => drop(state.pools.restores.remove(&volume)),
+        None => drop(state.pools.rebuilds.remove(&volume)),
         Some(after_s) if RESTORE_AFTER_S.contains(&after_s) => {
             state
                 .pools
-                .restores
-                .get_or_insert_with(volume, || Restore { after_s, under_way: None })
+                .rebuilds
+                .get_or_insert_with(volume, || Rebuild { after_s, under_way: None })
                 .after_s = after_s;
         }
         Some(_) => {
@@ -233,9 +233,9 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
             }
         }
         if record.is_none() {
-            pools.restores.remove(&volume);
-        } else if let Some(restore) = pools.restores.get_mut(&volume) {
-            restore.under_way = restore.under_way.filter(|(away, new)| has(*away) && has(*new));
+            pools.rebuilds.remove(&volume);
+        } else if let Some(rebuild) = pools.rebuilds.get_mut(&volume) {
+            rebuild.under_way = rebuild.under_way.filter(|(away, new)| has(*away) && has(*new));
         }
     }
     let max = state.limit(FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX);
@@ -373,11 +373,11 @@ mod tests {
         let mut c = pooled();
         c.must(ClusterOp::Pool(PoolOp::RestoreAfter { volume: VOL, seconds: Some(60) }));
         c.must(add_replica(&c, Some(NODES[1])));
-        assert_eq!(c.state.pools.restores[&VOL].under_way, Some((NODES[1], NODES[2])));
+        assert_eq!(c.state.pools.rebuilds[&VOL].under_way, Some((NODES[1], NODES[2])));
         let remove =
             |c: &Cluster| ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: NODES[2] };
         c.must(remove(&c));
-        assert_eq!((left(&c), c.state.pools.restores[&VOL].under_way), (vec![(VOL.0, 4)], None));
+        assert_eq!((left(&c), c.state.pools.rebuilds[&VOL].under_way), (vec![(VOL.0, 4)], None));
         assert!(c.refused(add_replica(&c, None)).contains("still"));
         let request =
             RequestId { node: NODES[2], incarnation: Incarnation::default(), volume: None, number: 1 };

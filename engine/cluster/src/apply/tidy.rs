@@ -10,14 +10,14 @@ use crate::level::Level;
 use crate::service::Service;
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
-use crate::state::pools::{Placement, Restore};
+use crate::state::pools::{Placement, Rebuild};
 use crate::state::{ClusterState, VolumeRecord};
 
 /// What shows whether a command has removed something, captured before the command is applied.
 pub(super) struct Earlier {
     volumes: SharedMap<VolumeId, VolumeRecord>,
     placed: SharedMap<VolumeId, Placement>,
-    restores: SharedMap<VolumeId, Restore>,
+    rebuilds: SharedMap<VolumeId, Rebuild>,
     services: Shared<BTreeMap<String, Service>>,
     /// No command both adds and removes a node or a mirror, so their numbers are enough.
     nodes: usize,
@@ -29,7 +29,7 @@ impl Earlier {
         Self {
             volumes: state.volumes.clone(),
             placed: state.pools.placed.clone(),
-            restores: state.pools.restores.clone(),
+            rebuilds: state.pools.rebuilds.clone(),
             services: state.services.by_name.clone(),
             nodes: state.nodes.len(),
             mirrors: state.mirrors.len(),
@@ -48,7 +48,7 @@ impl Earlier {
             lost_replica |= old.zip(new).is_some_and(|(old, new)| new.replicas.len() < old.replicas.len());
         }
         touched.extend(state.pools.placed.differences(&self.placed).map(|(id, ..)| *id));
-        touched.extend(state.pools.restores.differences(&self.restores).map(|(id, ..)| *id));
+        touched.extend(state.pools.rebuilds.differences(&self.rebuilds).map(|(id, ..)| *id));
         let lost_node = state.nodes.len() < self.nodes;
         if lost_node {
             touched.extend(state.pools.placed.keys());

@@ -14,7 +14,7 @@ impl ClusterState {
     pub fn volumes_changed_since(&self, before: &Self) -> BTreeSet<VolumeId> {
         let records = self.volumes.differences(&before.volumes).map(|(id, ..)| *id);
         let locations = self.pools.placed.differences(&before.pools.placed).map(|(id, ..)| *id);
-        let restores = self.pools.restores.differences(&before.pools.restores).map(|(id, ..)| *id);
-        records.chain(locations).chain(restores).collect()
+        let rebuilds = self.pools.rebuilds.differences(&before.pools.rebuilds).map(|(id, ..)| *id);
+        records.chain(locations).chain(rebuilds).collect()
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::fill::CopyJob;
 use crate::refused::Refused;
 
-/// That record.
+/// What a driver records about a volume: who manages it, whether it may be formatted, and whether it was deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]

@@ -194,7 +194,7 @@ pub struct Leftover {
 
 /// A volume's wish that a copy on a node that stays away is restored on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restore {
+pub struct Rebuild {
     /// How long a node has to be away, in seconds.
     pub after_s: u64,
     /// While a copy is being restored: the node that is away, and the node that has the new replica.
@@ -257,7 +257,8 @@ pub struct Pools {
     /// because their storage may be gone.
     pub abandoned: VecDeque<VolumeId>,
     /// The volumes whose copies are restored automatically.
-    pub restores: SharedMap<VolumeId, Restore>,
+    #[serde(rename = "restores")]
+    pub rebuilds: SharedMap<VolumeId, Rebuild>,
     /// The limits that are not the default, by the name of their pools.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, PoolLimits>,
@@ -305,8 +306,8 @@ impl Pools {
         self.leftovers.retain(|left| left.node == node);
         self.placed.values_mut().for_each(|placement| placement.locations.retain(|of, _| *of == node));
         self.placed.retain(|volume, placement| exist(volume) && !placement.locations.is_empty());
-        self.restores.values_mut().for_each(|restore| restore.under_way = None);
-        self.restores.retain(|volume, _| exist(volume));
+        self.rebuilds.values_mut().for_each(|rebuild| rebuild.under_way = None);
+        self.rebuilds.retain(|volume, _| exist(volume));
     }
 
     /// Checks a state that arrives from outside.

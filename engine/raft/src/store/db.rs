@@ -368,7 +368,7 @@ impl Db {
     /// The state as it was last written whole.
     pub(super) fn saved_machine(&self) -> Result<AppliedState, DbError> {
         let mut machine: AppliedState = self.get(MACHINE)?.unwrap_or_default();
-        history::restore_entries(&self.db.begin_read()?, &mut machine.state.history)?;
+        history::load_entries(&self.db.begin_read()?, &mut machine.state.history)?;
         machine.state.check().map_err(|why| DbError::Value(why.to_string()))?;
         machine.state.index_names();
         Ok(machine)

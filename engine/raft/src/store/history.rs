@@ -26,7 +26,7 @@ pub(super) fn move_entries(txn: &WriteTransaction, history: &mut History) -> Res
 }
 
 /// Gives `history`, as [`move_entries`] has left it, its entries back.
-pub(super) fn restore_entries(txn: &ReadTransaction, history: &mut History) -> Result<(), DbError> {
+pub(super) fn load_entries(txn: &ReadTransaction, history: &mut History) -> Result<(), DbError> {
     if history.is_unused() {
         return Ok(());
     }

@@ -58,7 +58,7 @@ fn run(index: u32, codec: RelayCodec, keeper: OwnedFd, end: OwnedFd) -> io::Resu
     let mut trim_at = boot_time();
     while queues.io.in_kernel() > 0 {
         let deadline = memory.borrow().has_spare().then_some(trim_at);
-        queues.io.turn_beyond(0, deadline, &mut done)?;
+        queues.io.enter_beyond(0, deadline, &mut done)?;
         for completion in done.drain(..) {
             match completion.token {
                 RingToken::Queue(event) => queues.complete(event, completion),

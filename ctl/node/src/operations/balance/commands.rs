@@ -25,14 +25,14 @@ use crate::operations::volume::{batch, replicas};
 const ROUND_MAX: usize = 16;
 
 /// One step of a command.
-struct Turn<'a> {
+struct Round<'a> {
     ops: &'a Arc<Operations>,
     is_dry: bool,
     /// Why volumes are held up.
     held: Vec<Refusal>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Round<'a> {
     fn new(ops: &'a Arc<Operations>, is_dry: bool) -> Result<Self, Refusal> {
         check_level(&ops.state(), Level::FLEET, "move replicas")?;
         Ok(Self { ops, is_dry, held: Vec::new() })
@@ -109,15 +109,15 @@ fn would(state: &ClusterState, steps: &[Step], primaries: &[(VolumeId, NodeId)])
 }
 
 pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Result<Done, Refusal> {
-    let mut turn = Turn::new(ops, request.dry_run)?;
+    let mut round = Round::new(ops, request.dry_run)?;
     let only_primaries = request.primaries;
-    if !only_primaries && let Some(progress) = turn.advance().await {
+    if !only_primaries && let Some(progress) = round.advance().await {
         return Ok(progress);
     }
     let survey = Survey::now(ops).await;
     let state = Arc::clone(&survey.state);
     survey.check_answered(None)?;
-    let is_dry = turn.is_dry;
+    let is_dry = round.is_dry;
     let (steps, primaries) = survey
         .plan(move |mut layout| {
             let now = even_primaries(&layout);
@@ -135,9 +135,9 @@ pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Res
         format!("\nleft out, because demoted or not in sync: {}", listed(&left))
     };
     if is_dry {
-        return turn.end(would(&state, &steps, &primaries) + &left);
+        return round.end(would(&state, &steps, &primaries) + &left);
     }
-    if let Some(progress) = turn.begin(&state, steps).await {
+    if let Some(progress) = round.begin(&state, steps).await {
         return Ok(progress);
     }
     let job = |(id, to)| {
@@ -149,22 +149,22 @@ pub(crate) async fn rebalance(ops: &Arc<Operations>, request: &Rebalance) -> Res
     // Stop at a failure: the other moves of its chain could go back and forth.
     match batch::sum_up(moved)? {
         Some(progress) => Ok(progress.going()),
-        None => turn.end(format!("no further move makes the nodes more even{left}")),
+        None => round.end(format!("no further move makes the nodes more even{left}")),
     }
 }
 
 pub(crate) async fn empty_node(ops: &Arc<Operations>, request: &NodeEmpty) -> Result<Done, Refusal> {
     let NodeEmpty { node: name, into, dry_run } = request;
-    let turn = Turn::new(ops, *dry_run)?;
+    let round = Round::new(ops, *dry_run)?;
     let node = find_node(&ops.state(), name)?;
     let text = format!("{name} has no replica, and gets none until `blkrepl node undrain {name}`");
-    empty(turn, move |place| place.0 == node, into.clone(), Some(node), text).await
+    empty(round, move |place| place.0 == node, into.clone(), Some(node), text).await
 }
 
 pub(crate) async fn empty_pool(ops: &Arc<Operations>, request: &PoolEmpty) -> Result<Done, Refusal> {
     let PoolEmpty { pool, nodes: names, into, dry_run } = request.clone();
     let state = ops.state();
-    let turn = Turn::new(ops, dry_run)?;
+    let round = Round::new(ops, dry_run)?;
     let nodes = names.iter().map(|name| find_node(&state, name.trim())).collect::<Result<Vec<_>, _>>()?;
     check_pool(&state, &pool, None)?;
     nodes.iter().try_for_each(|node| check_pool(&state, &pool, Some(*node)))?;
@@ -175,7 +175,7 @@ pub(crate) async fn empty_pool(ops: &Arc<Operations>, request: &PoolEmpty) -> Re
     let text = format!("the replicas have moved; `blkrepl pool remove {pool}{on}` keeps new ones out");
     let goes =
         move |(node, its): &Place| its.as_ref() == Some(&pool) && (nodes.is_empty() || nodes.contains(node));
-    empty(turn, goes, into, None, text).await
+    empty(round, goes, into, None, text).await
 }
 
 /// Fails unless this node, or else any node, has the pool.
@@ -190,17 +190,17 @@ fn check_pool(state: &ClusterState, pool: &str, node: Option<NodeId>) -> Result<
 
 /// Moves the replicas out of the places that `goes` selects, if all of them find a place. `drains` gets no new ones.
 async fn empty(
-    mut turn: Turn<'_>,
+    mut round: Round<'_>,
     goes: impl Fn(&Place) -> bool + Send + 'static,
     into: Option<String>,
     drains: Option<NodeId>,
     text: String,
 ) -> Result<Done, Refusal> {
-    into.iter().try_for_each(|pool| check_pool(&turn.ops.state(), pool, None))?;
-    if let Some(progress) = turn.advance().await {
+    into.iter().try_for_each(|pool| check_pool(&round.ops.state(), pool, None))?;
+    if let Some(progress) = round.advance().await {
         return Ok(progress);
     }
-    let survey = Survey::now(turn.ops).await;
+    let survey = Survey::now(round.ops).await;
     let pool = into.clone();
     let state = Arc::clone(&survey.state);
     survey.check_answered(drains)?;
@@ -221,14 +221,14 @@ async fn empty(
             listed(&names)
         )));
     }
-    if turn.is_dry {
-        return turn.end(would(&state, &steps, &[]));
+    if round.is_dry {
+        return round.end(would(&state, &steps, &[]));
     }
     if let Some(node) = drains.filter(|node| state.does_full_part(*node)) {
-        turn.ops.cluster.submit(ClusterOp::SetDuty { node, duty: Some(Duty::Drained) }).await?;
+        round.ops.cluster.submit(ClusterOp::SetDuty { node, duty: Some(Duty::Drained) }).await?;
         let text = format!("{} is drained", state.node_label(node));
-        turn.ops.events.record(None, NewEvent::new(EventKind::NodeDrained, text.clone()));
+        round.ops.events.record(None, NewEvent::new(EventKind::NodeDrained, text.clone()));
         return Ok(Done::of_cluster(text).going());
     }
-    turn.begin(&state, steps).await.map_or_else(|| turn.end(text), Ok)
+    round.begin(&state, steps).await.map_or_else(|| round.end(text), Ok)
 }

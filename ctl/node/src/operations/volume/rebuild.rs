@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::pools::Restore;
+use blkrepl_cluster::pools::Rebuild;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 
@@ -40,10 +40,10 @@ enum Step {
 }
 
 /// `is_gone`: whether a node has been away, or its replica has been failed, for the volume's time.
-fn next_step(volume: &VolumeRecord, restore: Restore, is_gone: impl Fn(NodeId) -> bool) -> Option<Step> {
+fn next_step(volume: &VolumeRecord, rebuild: Rebuild, is_gone: impl Fn(NodeId) -> bool) -> Option<Step> {
     let is_member = |node| volume.member(node).is_some();
     let is_primary = |node| volume.primary.is_some_and(|primary| primary.node == node);
-    match restore.under_way {
+    match rebuild.under_way {
         Some((old, new)) if is_member(old) => Some(Step::Remove(if is_primary(new) { old } else { new })),
         Some((old, new)) if is_member(new) => Some(Step::Remove(old)),
         Some((_, new)) => is_gone(new).then_some(Step::Remove(new)),
@@ -69,8 +69,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         let leads = ops.cluster.control.leader() == Some(ops.config.id) && ops.cluster.has_lease();
         let mut volumes = Vec::new();
         if leads && state.services.maintenance.is_none() {
-            let wishes = state.pools.restores.iter();
-            volumes.extend(wishes.filter_map(|(id, restore)| Some((state.volumes.get(id)?, *restore))));
+            let wishes = state.pools.rebuilds.iter();
+            volumes.extend(wishes.filter_map(|(id, rebuild)| Some((state.volumes.get(id)?, *rebuild))));
         }
         let replicas = volumes.iter().flat_map(|(v, _)| v.replicas.iter().map(move |r| (*v, r.node)));
         // A drained node is expected back, and a leaving one is an operator's matter.
@@ -94,15 +94,15 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         broken =
             now_broken.map(|key| (key, broken.get(&key).copied().unwrap_or_else(Instant::now))).collect();
         let mut before = std::mem::take(&mut failed);
-        for (volume, restore) in volumes {
-            let after = Duration::from_secs(restore.after_s);
+        for (volume, rebuild) in volumes {
+            let after = Duration::from_secs(rebuild.after_s);
             let is_gone = |node| {
                 silent
                     .get(&node)
                     .or(broken.get(&(volume.id, node)))
                     .is_some_and(|since| since.elapsed() >= after)
             };
-            let Some(step) = next_step(volume, restore, is_gone) else { continue };
+            let Some(step) = next_step(volume, rebuild, is_gone) else { continue };
             let last: Option<(Instant, String)> = before.remove(&volume.id);
             if last.as_ref().is_some_and(|(at, _)| at.elapsed() < after.min(RETRY_INTERVAL_MAX)) {
                 failed.extend(last.map(|last| (volume.id, last)));
@@ -196,8 +196,8 @@ mod tests {
                 .extend(under_way.then_some(ConfiguredReplica { node: new, ..volume.replicas[0] }));
             volume.in_sync =
                 in_sync.iter().map(|node| Member { node: *node, ..primary }).chain([primary]).collect();
-            let restore = Restore { after_s: 60, under_way: under_way.then_some((old, new)) };
-            next_step(&volume, restore, |node| gone.contains(&node))
+            let rebuild = Rebuild { after_s: 60, under_way: under_way.then_some((old, new)) };
+            next_step(&volume, rebuild, |node| gone.contains(&node))
         };
         assert_eq!([step(&[], false, &[]), step(&[old], false, &[old])], [None, None]);
         assert_eq!([step(&[], false, &[old]), step(&[], true, &[old])], [Some(Step::AddFor(old)), None]);
