@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::codec::{BODY_LEN_MAX, COMPACT, NAMED, decode, encode};
 use blkrepl_cluster::{
-    Applied, ClusterOp, ClusterState, Command, NodeAddrs, NodeKind, NodeRecord, RequestId, StoreId, apply,
+    Applied, ClusterOp, ClusterState, Command, DatabaseId, NodeAddrs, NodeKind, NodeRecord, RequestId, apply,
 };
 use blkrepl_core::types::{
     ClusterId, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId, VolumeId, VolumeSettings,
@@ -39,7 +39,7 @@ pub(crate) fn founding() -> Vec<ClusterOp> {
         name: format!("n{id}"),
         kind,
         addrs: NodeAddrs::default(),
-        store: StoreId(u128::from(id)),
+        database: DatabaseId(u128::from(id)),
         incarnation: None,
         os_boot: 0,
     };

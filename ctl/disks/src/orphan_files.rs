@@ -122,7 +122,7 @@ mod tests {
 
     use crate::files::NewVolume;
     use blkrepl_cluster::fixture::Cluster;
-    use blkrepl_cluster::{NodeAddrs, NodeKind, NodeRecord, StoreId};
+    use blkrepl_cluster::{DatabaseId, NodeAddrs, NodeKind, NodeRecord};
     use blkrepl_core::types::{Geometry, Incarnation, LineageId};
     use blkrepl_host::config;
 
@@ -167,7 +167,7 @@ mod tests {
             name: "n1".into(),
             kind: NodeKind::Data,
             addrs: NodeAddrs::default(),
-            store: StoreId(1),
+            database: DatabaseId(1),
             incarnation: Some(newest.incarnation),
             os_boot: 0,
         };

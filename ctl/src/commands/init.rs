@@ -85,7 +85,7 @@ impl InitArgs {
             return invocation.print(&made, || made.text.clone());
         }
         let config = config::load(file)?;
-        if self.if_missing && again::has_store(&config) {
+        if self.if_missing && again::has_database(&config) {
             let found = again::found_as_it_is(&config, file);
             return invocation.print(&found, || found.text.clone());
         }
@@ -96,8 +96,8 @@ impl InitArgs {
             file.display(),
             config.name
         );
-        let store = init::create(&config)?;
+        let database = init::create(&config)?;
         let text = format!("initialised {} in {}", config.name, config.dir.display());
-        invocation.print(&json!({"node": config.name, "dir": config.dir, "store": store}), || text)
+        invocation.print(&json!({"node": config.name, "dir": config.dir, "store": database}), || text)
     }
 }

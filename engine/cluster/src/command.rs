@@ -31,7 +31,7 @@ pub use crate::state::requests::{Applied, RequestId};
 use crate::state::schedules::ScheduleOp;
 use crate::state::security::SecurityOp;
 use crate::state::services::op::ServiceOp;
-use crate::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
+use crate::state::{Attachment, DatabaseId, Duty, NodeAddrs, NodeKind, NodeRecord};
 
 /// Maximum size of a command in bytes, encoded as JSON, so that a full batch of log entries fits into one message.
 pub const COMMAND_BYTES_MAX: usize = 64 << 10;
@@ -316,8 +316,9 @@ pub enum ClusterOp {
         node: NodeId,
         /// Hash of the join token's secret.
         key: u128,
-        /// The id of the new node's Raft store.
-        store: StoreId,
+        /// The id of the new node's Raft database.
+        #[serde(rename = "store")]
+        database: DatabaseId,
         /// The node's addresses.
         addrs: NodeAddrs,
         /// The fingerprint of the public key that the node presented; `None` without TLS.

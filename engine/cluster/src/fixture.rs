@@ -16,7 +16,7 @@ use crate::failover::VolumeReport;
 use crate::level::Level;
 use crate::state::mirrors::{Dials, FarSite, Mirror, MirrorOp, MirrorSettings, Pairing, Role};
 use crate::state::security::SecurityOp;
-use crate::state::{ClusterState, NodeAddrs, NodeKind, NodeRecord, StoreId, VolumeRecord};
+use crate::state::{ClusterState, DatabaseId, NodeAddrs, NodeKind, NodeRecord, VolumeRecord};
 
 pub const VOL: VolumeId = VolumeId(7);
 
@@ -30,7 +30,7 @@ pub fn record(id: u64, kind: NodeKind) -> NodeRecord {
         name: format!("n{id}"),
         kind,
         addrs: NodeAddrs::default(),
-        store: StoreId(u128::from(id) << 64),
+        database: DatabaseId(u128::from(id) << 64),
         incarnation: None,
         os_boot: 0,
     }

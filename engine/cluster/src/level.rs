@@ -17,8 +17,8 @@ use std::fmt;
 use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::database_id::DatabaseId;
 use crate::refused::Refused;
-use crate::store_id::StoreId;
 
 /// A feature level that this release knows. Decoding a higher level is an error, because this release would drop the
 /// state that belongs to that level.
@@ -145,16 +145,17 @@ impl Speaks {
         })
     }
 
-    /// Encodes the range for a greeting: an `Identify` request that carries the range in its `to` field, as a store id
-    /// under node id 0, which no node has. The first release can decode such a request, and leaves `to` empty in its
+    /// Encodes the range for a greeting: an `Identify` request that carries the range in its `to` field, as a database
+    /// id under node id 0, which no node has. The first release can decode such a request, and leaves `to` empty in its
     /// own `Identify` requests.
-    pub fn as_addressee(self) -> (NodeId, StoreId) {
-        (NodeId(0), StoreId(u128::from(self.oldest) << 32 | u128::from(self.newest)))
+    pub fn as_addressee(self) -> (NodeId, DatabaseId) {
+        (NodeId(0), DatabaseId(u128::from(self.oldest) << 32 | u128::from(self.newest)))
     }
 
     /// The inverse of [`Self::as_addressee`]. `None` if the `to` field names a real node, or holds no range.
-    pub fn from_addressee((node, store): (NodeId, StoreId)) -> Option<Self> {
-        let [oldest, newest] = [store.0 >> 32, store.0 & 0xffff_ffff].map(|level| u32::try_from(level).ok());
+    pub fn from_addressee((node, database): (NodeId, DatabaseId)) -> Option<Self> {
+        let [oldest, newest] =
+            [database.0 >> 32, database.0 & 0xffff_ffff].map(|level| u32::try_from(level).ok());
         (node == NodeId(0)).then_some(Self { oldest: oldest?, newest: newest? })
     }
 }

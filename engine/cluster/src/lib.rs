@@ -25,6 +25,7 @@ pub mod apply;
 pub mod balance;
 pub mod codec;
 pub mod command;
+mod database_id;
 pub mod failover;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
@@ -44,7 +45,6 @@ pub mod service;
 mod shared;
 pub mod shared_map;
 pub mod state;
-mod store_id;
 mod via;
 
 pub use apply::{apply, apply_under, judge};
@@ -58,7 +58,8 @@ pub use shared::Shared;
 pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
-    Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
-    StoreId, Tenure, VolumeRecord, fill, grants, labels, life, mirrors, placement, plans, pools, security,
+    Attachment, CLIENT_LEN_MAX, ClusterState, DatabaseId, Duty, NodeAddrs, NodeKind, NodeRecord,
+    RESYNC_WINDOW_MAX, Tenure, VolumeRecord, fill, grants, labels, life, mirrors, placement, plans, pools,
+    security,
 };
 pub use via::Via;

@@ -40,11 +40,11 @@ use blkrepl_core::types::{
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+pub use crate::database_id::DatabaseId;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
-pub use crate::store_id::StoreId;
 use backups::BackupRecord;
 use bursts::Burst;
 use findings::Findings;
@@ -149,8 +149,9 @@ pub struct NodeRecord {
     pub kind: NodeKind,
     /// The node's addresses.
     pub addrs: NodeAddrs,
-    /// The id of the node's Raft store [R13].
-    pub store: StoreId,
+    /// The id of the node's Raft database [R13].
+    #[serde(rename = "store")]
+    pub database: DatabaseId,
     /// The newest registered incarnation; `None` before the first registration [R2, R10].
     pub incarnation: Option<Incarnation>,
     /// Hash of the operating system's boot id in that incarnation.

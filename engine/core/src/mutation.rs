@@ -69,8 +69,8 @@ mutations! {
     R11 = "r11",
     /// R12: secondaries and removals set no dirty bits for missing replicas, and a joiner gets no bitmaps (`mark_for`).
     R12 = "r12",
-    /// R13: a Raft store is trusted although it was rolled back or has an unknown incarnation or identity, and a vote
-    /// is committed to the store only once (`Db::write`).
+    /// R13: a Raft database is trusted although it was rolled back or has an unknown incarnation or identity, and a
+    /// vote is committed to the store only once (`Db::write`).
     R13 = "r13",
     /// R14: a write of the only member is acknowledged before it is stable (`may_be_alone`).
     R14 = "r14",
@@ -300,7 +300,7 @@ mutations! {
     StartsUnasked = "starts-unasked",
     /// A leader that lacks committed entries is followed (`contradicts`).
     ForgetfulLeaderFollowed = "forgetful-leader-followed",
-    /// Log entries are dropped before the snapshot that replaces them is stored (`LogStore::purge`).
+    /// Log entries are dropped before the snapshot that replaces them is stored (`LogStorage::purge`).
     PurgeUnsaved = "purge-unsaved",
     /// The leader adds a node's changed reports to whichever earlier reports it has (`HeardReports::take`).
     ChangesOnAnyReports = "changes-on-any-reports",

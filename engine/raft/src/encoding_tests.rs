@@ -14,8 +14,8 @@ use blkrepl_cluster::history;
 use blkrepl_cluster::lease::LeaseGrant;
 use blkrepl_cluster::level::{Level, Speaks};
 use blkrepl_cluster::state::{
-    Attachment, ClusterState, FIRST_VOLUMES_MAX, NAME_LEN_MAX, NODES_MAX, NodeAddrs, NodeKind, NodeRecord,
-    PROPOSALS_REMEMBERED_MAX, StoreId, VolumeRecord,
+    Attachment, ClusterState, DatabaseId, FIRST_VOLUMES_MAX, NAME_LEN_MAX, NODES_MAX, NodeAddrs, NodeKind,
+    NodeRecord, PROPOSALS_REMEMBERED_MAX, VolumeRecord,
 };
 use blkrepl_core::types::{
     ClusterId, Durability, Epoch, Geometry, Health, Incarnation, LineageFork, LineageId, LogIndex, Member,
@@ -83,12 +83,12 @@ fn addrs() -> impl Strategy<Value = NodeAddrs> {
 
 fn record() -> impl Strategy<Value = NodeRecord> {
     (any::<(u64, bool, u128, u128)>(), ".{0,9}", addrs(), option::of(run())).prop_map(
-        |((id, data, store, os_boot), name, addrs, incarnation)| NodeRecord {
+        |((id, data, database, os_boot), name, addrs, incarnation)| NodeRecord {
             id: NodeId(id),
             name,
             kind: if data { NodeKind::Data } else { NodeKind::Witness },
             addrs,
-            store: StoreId(store),
+            database: DatabaseId(database),
             incarnation,
             os_boot,
         },
@@ -321,7 +321,7 @@ fn membership() -> impl Strategy<Value = Membership<u64, RaftNode>> {
     (vec((1u64..9, any::<u128>(), ".{0,9}"), 1..5), any::<bool>()).prop_map(|(nodes, joint)| {
         let nodes: std::collections::BTreeMap<u64, RaftNode> = nodes
             .into_iter()
-            .map(|(id, store, addr)| (id, RaftNode { store: StoreId(store), addr }))
+            .map(|(id, database, addr)| (id, RaftNode { database: DatabaseId(database), addr }))
             .collect();
         let all: BTreeSet<u64> = nodes.keys().copied().collect();
         let first: BTreeSet<u64> = all.iter().copied().take(1).collect();
@@ -351,10 +351,10 @@ fn snapshot_meta() -> impl Strategy<Value = SnapshotMeta> {
 }
 
 fn sender() -> impl Strategy<Value = Sender> {
-    (any::<Option<u128>>(), member(), any::<u128>()).prop_map(|(cluster, m, store)| Sender {
+    (any::<Option<u128>>(), member(), any::<u128>()).prop_map(|(cluster, m, database)| Sender {
         cluster: cluster.map(ClusterId),
         node: m.node,
-        store: StoreId(store),
+        database: DatabaseId(database),
         incarnation: m.incarnation,
     })
 }
@@ -424,7 +424,8 @@ fn request() -> impl Strategy<Value = RpcRequest> {
         ),
         vec(any::<u8>(), 0..99).prop_map(RequestBody::Admin),
     ];
-    let to = option::of(any::<(u64, u128)>().prop_map(|(node, store)| (NodeId(node), StoreId(store))));
+    let to =
+        option::of(any::<(u64, u128)>().prop_map(|(node, database)| (NodeId(node), DatabaseId(database))));
     (sender(), to, body).prop_map(|(from, to, body)| RpcRequest { from, to, body })
 }
 

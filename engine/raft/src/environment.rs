@@ -1,6 +1,6 @@
-//! The control plane's interface to the outside: the lease clock, random numbers, connections, the store's directory,
-//! and the executor of the store's jobs. [`System`] implements it with the operating system; the simulator has its own
-//! implementation. Tasks and timers come from `runtime`.
+//! The control plane's interface to the outside: the lease clock, random numbers, connections, the database's
+//! directory, and the executor of the database's jobs. [`System`] implements it with the operating system; the
+//! simulator has its own implementation. Tasks and timers come from `runtime`.
 //!
 //! This module makes no decisions.
 
@@ -19,8 +19,8 @@ use blkrepl_storage::durable;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::database::DatabaseWorker;
 use crate::names;
-use crate::store::StoreWorker;
 
 /// A boxed future. Public functions return it to save build time: an `async fn` is compiled again by each crate that
 /// awaits it, together with everything that it awaits. For [`crate::start_in`], that is all of Raft.
@@ -51,8 +51,8 @@ pub trait ControlListener: Send {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<IncomingConnection>>;
 }
 
-/// The file of the store's database.
-pub enum StoreFile {
+/// The file of the database's database.
+pub enum DatabaseFile {
     /// A file, locked against other processes.
     Os(File),
     /// Any other byte store, such as a simulated file.
@@ -88,8 +88,8 @@ pub trait RawFile: fmt::Debug + Send + Sync {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 }
 
-/// The directory of a node's store.
-pub trait StoreDir {
+/// The directory of a node's database.
+pub trait DatabaseDir {
     /// The path of a file, for messages.
     fn path(&self, name: &str) -> PathBuf;
     /// Creates the directory durably, if it does not exist.
@@ -118,12 +118,12 @@ pub trait StoreDir {
     ///
     /// # Errors
     /// The file system reports an error.
-    fn create(&self, name: &str) -> io::Result<StoreFile>;
+    fn create(&self, name: &str) -> io::Result<DatabaseFile>;
     /// Opens an existing file.
     ///
     /// # Errors
     /// The file system reports an error.
-    fn open(&self, name: &str) -> io::Result<StoreFile>;
+    fn open(&self, name: &str) -> io::Result<DatabaseFile>;
     /// Renames a file durably.
     ///
     /// # Errors
@@ -153,19 +153,19 @@ pub trait Environment: Send + Sync {
     fn connect(&self, node: NodeId, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
     /// Listens on `addr` for connections from other nodes.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ControlListener>>>;
-    /// Gives access to the store's files in the directory `dir`.
-    fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir>;
-    /// Starts the worker that runs the store's jobs.
+    /// Gives access to the database's files in the directory `dir`.
+    fn database_dir(&self, dir: &Path) -> Box<dyn DatabaseDir>;
+    /// Starts the worker that runs the database's jobs.
     ///
     /// # Errors
     /// The worker cannot be started.
-    fn start_store(&self, worker: StoreWorker) -> io::Result<()>;
+    fn start_database(&self, worker: DatabaseWorker) -> io::Result<()>;
     /// A hook for the simulator's checks. Called with the state after each committed entry, before this node stores and
     /// publishes that state.
     fn applied(&self, _state: &ClusterState) {}
 }
 
-/// The operating system: tokio's sockets, files, a thread for the store.
+/// The operating system: tokio's sockets, files, a thread for the database.
 #[derive(Clone, Copy, Debug)]
 pub struct System {
     now: fn() -> Nanos,
@@ -202,11 +202,11 @@ impl Environment for System {
         Box::pin(async move { Ok(Box::new(TcpListener::bind(addr).await?) as Box<dyn ControlListener>) })
     }
 
-    fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir> {
+    fn database_dir(&self, dir: &Path) -> Box<dyn DatabaseDir> {
         Box::new(OsDir(dir.into()))
     }
 
-    fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
+    fn start_database(&self, worker: DatabaseWorker) -> io::Result<()> {
         // A thread of its own, so that a slow disk cannot delay the runtime that sends heartbeats.
         thread::Builder::new().name("blkrepl-store".into()).spawn(move || worker.run_blocking())?;
         Ok(())
@@ -228,15 +228,15 @@ impl ControlListener for TcpListener {
 struct OsDir(PathBuf);
 
 /// Restricts the file to its owner, because the cluster state holds secrets of notifications and services. An existing
-/// store may be world-readable.
-fn private(file: File) -> StoreFile {
+/// database may be world-readable.
+fn private(file: File) -> DatabaseFile {
     if let Err(error) = file.set_permissions(fs::Permissions::from_mode(durable::PRIVATE)) {
         tracing::warn!(%error, "cannot keep other users from reading the cluster state");
     }
-    StoreFile::Os(file)
+    DatabaseFile::Os(file)
 }
 
-impl StoreDir for OsDir {
+impl DatabaseDir for OsDir {
     fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
@@ -261,13 +261,13 @@ impl StoreDir for OsDir {
         durable::replace(&self.path(name), bytes)
     }
 
-    fn create(&self, name: &str) -> io::Result<StoreFile> {
+    fn create(&self, name: &str) -> io::Result<DatabaseFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(durable::PRIVATE);
         Ok(private(options.open(self.path(name))?))
     }
 
-    fn open(&self, name: &str) -> io::Result<StoreFile> {
+    fn open(&self, name: &str) -> io::Result<DatabaseFile> {
         Ok(private(OpenOptions::new().read(true).write(true).open(self.path(name))?))
     }
 

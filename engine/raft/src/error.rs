@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use blkrepl_cluster::Refused;
 use blkrepl_cluster::codec::CodecError;
 use blkrepl_cluster::command::REJOIN;
-use blkrepl_cluster::state::StoreId;
+use blkrepl_cluster::state::DatabaseId;
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 use thiserror::Error;
 
@@ -15,46 +15,47 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ControlError {
-    /// `init` found an existing store, or the `boot` file of a lost store. Holds the path of the file that was found.
+    /// `init` found an existing database, or the `boot` file of a lost database. Holds the path of the file that was
+    /// found.
     #[error(
         "{0} exists: this node has a cluster state, or had one, and that is created once and never over \
          another; start the node as it is; if its cluster state is lost, {REJOIN}"
     )]
     Exists(PathBuf),
-    /// `open` found no store. A store is never created silently, since a node that lost its votes must not vote again
-    /// [R13].
+    /// `open` found no database. A database is never created silently, since a node that lost its votes must not vote
+    /// again [R13].
     #[error(
         "{0} does not exist; on a new node create it with `blkrepl init --config FILE`; if this node lost its \
          disk, {REJOIN}"
     )]
     Missing(PathBuf),
-    /// Another process has the store open.
+    /// Another process has the database open.
     #[error("{0} is open in another process; stop that one first")]
     InUse(PathBuf),
-    /// The store belongs to another node.
+    /// The database belongs to another node.
     #[error("{path} belongs to {found}, this is {me}; check `id` in the node's config")]
     OtherNode {
-        /// The store.
+        /// The database.
         path: PathBuf,
-        /// The node that the store belongs to.
+        /// The node that the database belongs to.
         found: NodeId,
-        /// The node that opens the store.
+        /// The node that opens the database.
         me: NodeId,
     },
-    /// The store was rolled back: it records fewer starts of the node than the file `boot` does [R13].
+    /// The database was rolled back: it records fewer starts of the node than the file `boot` does [R13].
     #[error(
-        "{path} was rolled back: it counts {store} starts, the file `boot` beside it {file}; it may have \
+        "{path} was rolled back: it counts {database} starts, the file `boot` beside it {file}; it may have \
          forgotten votes and is refused; {REJOIN}"
     )]
     RolledBack {
-        /// The store.
+        /// The database.
         path: PathBuf,
-        /// Number of starts that the store records.
-        store: u64,
+        /// Number of starts that the database records.
+        database: u64,
         /// Number of starts that the file `boot` records.
         file: u64,
     },
-    /// The cluster knows a newer incarnation of this store, so the store was rolled back or copied [R13].
+    /// The cluster knows a newer incarnation of this database, so the database was rolled back or copied [R13].
     #[error(
         "{path} was rolled back or copied: the cluster knows more of this node, as of run {newest}, than this \
          file remembers. It may have forgotten votes and is refused. If the node runs on another machine, leave this \
@@ -62,12 +63,12 @@ pub enum ControlError {
          docs/how-to/operations.md"
     )]
     Outdated {
-        /// The store.
+        /// The database.
         path: PathBuf,
         /// The incarnation that the cluster knows.
         newest: Incarnation,
     },
-    /// The file is damaged, or is not a control store [R13].
+    /// The file is damaged, or is not a Raft database [R13].
     #[error("{path} is damaged ({what}) and is refused; {REJOIN}")]
     Damaged {
         /// The file.
@@ -94,7 +95,7 @@ pub enum ControlError {
         /// The cause.
         source: io::Error,
     },
-    /// The options contradict themselves or the store.
+    /// The options contradict themselves or the database.
     #[error("{0}")]
     Options(String),
     /// Raft did not start.
@@ -156,15 +157,15 @@ pub enum CallError {
         /// The reason that the node gave.
         reason: String,
     },
-    /// The node that answered does not have the store, cluster or incarnation that this node expects [R13].
+    /// The node that answered does not have the database, cluster or incarnation that this node expects [R13].
     #[error("{node} answered with state id {found} of cluster {cluster:?}, expected was {expected}; {what}")]
     Impostor {
         /// The node that was meant.
         node: NodeId,
-        /// The store expected.
-        expected: StoreId,
-        /// The store that answered.
-        found: StoreId,
+        /// The database expected.
+        expected: DatabaseId,
+        /// The database that answered.
+        found: DatabaseId,
         /// The cluster that answered.
         cluster: Option<ClusterId>,
         /// Why the identity in the answer was refused.

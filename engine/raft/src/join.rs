@@ -2,7 +2,7 @@
 //! with it.
 //!
 //! The token names the cluster, the id and name reserved for the node, and the nodes to contact. The token works only
-//! once (see `blkrepl_cluster::apply`). The new node's store records the cluster id from its creation, so the node
+//! once (see `blkrepl_cluster::apply`). The new node's database records the cluster id from its creation, so the node
 //! never founds a cluster, and accepts Raft messages from whichever node is the leader.
 
 use std::path::Path;
@@ -13,16 +13,16 @@ use std::{fmt, io};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use blkrepl_cluster::codec;
-use blkrepl_cluster::state::{NodeKind, StoreId};
+use blkrepl_cluster::state::{DatabaseId, NodeKind};
 use blkrepl_core::types::{ClusterId, Fingerprint, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::database;
 use crate::environment::{Environment, System};
 use crate::error::ControlError;
 use crate::rpc::{self, ReplyBody, RequestBody, RpcReply, RpcRequest, Sender};
 use crate::runtime::timeout;
-use crate::store;
 
 /// Timeout for the join request to one contact, including the connect.
 const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -36,8 +36,9 @@ const TEXT_MAX: usize = 8192;
 pub struct Contact {
     /// The node.
     pub node: NodeId,
-    /// The id of the node's store.
-    pub store: StoreId,
+    /// The id of the node's database.
+    #[serde(rename = "store")]
+    pub database: DatabaseId,
     /// Address of its control plane.
     pub control: String,
     /// The fingerprint of the node's key, in a cluster with TLS.
@@ -61,7 +62,7 @@ pub struct Token {
     pub authority: Option<Fingerprint>,
     /// Nodes to contact.
     pub contacts: Vec<Contact>,
-    /// `Some` if an existing node rejoins with a new store: the node's last registered boot counter.
+    /// `Some` if an existing node rejoins with a new database: the node's last registered boot counter.
     #[serde(default, with = "codec::later")]
     pub rejoins: Option<u64>,
 }
@@ -114,8 +115,8 @@ impl FromStr for Token {
     }
 }
 
-/// Creates the store of a node that joins `cluster`. For a node that rejoins, `starts` is how often it has started with
-/// its earlier stores.
+/// Creates the database of a node that joins `cluster`. For a node that rejoins, `starts` is how often it has started
+/// with its earlier databases.
 ///
 /// # Errors
 /// As [`init`](crate::init).
@@ -124,7 +125,7 @@ pub fn init_joining(
     me: NodeId,
     cluster: ClusterId,
     starts: u64,
-) -> Result<StoreId, ControlError> {
+) -> Result<DatabaseId, ControlError> {
     init_joining_in(&System::new(crate::boot_time), dir, me, cluster, starts)
 }
 
@@ -138,75 +139,76 @@ pub fn init_joining_in(
     me: NodeId,
     cluster: ClusterId,
     starts: u64,
-) -> Result<StoreId, ControlError> {
-    store::create(env, dir, me, Some(store::Joins { cluster, starts }))
+) -> Result<DatabaseId, ControlError> {
+    database::create(env, dir, me, Some(database::Joins { cluster, starts }))
 }
 
-/// Replaces the old store in `dir` by the store in `from`, with which the node has rejoined.
+/// Replaces the old database in `dir` by the database in `from`, with which the node has rejoined.
 ///
 /// # Errors
 /// A file cannot be read or written.
-pub fn replace_store(dir: &Path, from: &Path) -> Result<(), ControlError> {
-    store::replace_by(dir, from)
+pub fn replace_database(dir: &Path, from: &Path) -> Result<(), ControlError> {
+    database::replace_by(dir, from)
 }
 
-/// The id of the store in `dir`, if an earlier attempt to join, interrupted or successful, created it for this node and
-/// cluster.
+/// The id of the database in `dir`, if an earlier attempt to join, interrupted or successful, created it for this node
+/// and cluster.
 ///
 /// # Errors
-/// The store is missing, belongs to another node or cluster, or is in use.
-pub fn store_of(dir: &Path, me: NodeId, cluster: ClusterId) -> Result<StoreId, ControlError> {
+/// The database is missing, belongs to another node or cluster, or is in use.
+pub fn database_of(dir: &Path, me: NodeId, cluster: ClusterId) -> Result<DatabaseId, ControlError> {
     let env = System::new(crate::boot_time);
-    let (db, identity, _) = store::open_uncounted(&env, dir, me)?;
-    let path = store::store_path(&env, dir);
+    let (db, identity, _) = database::open_uncounted(&env, dir, me)?;
+    let path = database::database_path(&env, dir);
     match db.cluster().map_err(|e| e.at(&path))? {
-        Some(mine) if mine == cluster => Ok(identity.store),
+        Some(mine) if mine == cluster => Ok(identity.database),
         _ => Err(ControlError::Exists(path)),
     }
 }
 
-/// True if the store in `dir` is that of `me` and has never started.
+/// True if the database in `dir` is that of `me` and has never started.
 #[must_use]
 pub fn is_unused(dir: &Path, me: NodeId) -> bool {
-    let opened = store::open_uncounted(&System::new(crate::boot_time), dir, me);
+    let opened = database::open_uncounted(&System::new(crate::boot_time), dir, me);
     opened.is_ok_and(|(_, _, boot)| boot == 0)
 }
 
-/// Removes the store that a failed attempt to join has left, unless the node has started with it. True if it was
+/// Removes the database that a failed attempt to join has left, unless the node has started with it. True if it was
 /// removed.
 ///
 /// # Errors
-/// The store cannot be opened or removed.
+/// The database cannot be opened or removed.
 pub fn remove_unused(dir: &Path, me: NodeId) -> Result<bool, ControlError> {
-    store::remove_unused(&System::new(crate::boot_time), dir, me)
+    database::remove_unused(&System::new(crate::boot_time), dir, me)
 }
 
-/// The names of the cluster's other nodes, read from the store of the stopped node `me`. Empty if that store records
-/// that `me` was removed.
+/// The names of the cluster's other nodes, read from the database of the stopped node `me`. Empty if that database
+/// records that `me` was removed.
 ///
 /// # Errors
-/// The store cannot be opened.
+/// The database cannot be opened.
 pub fn other_nodes(dir: &Path, me: NodeId) -> Result<Vec<String>, ControlError> {
     let env = System::new(crate::boot_time);
-    let (db, ..) = store::open_uncounted(&env, dir, me)?;
-    let state = crate::recover::committed(&db).map_err(|e| e.at(&store::store_path(&env, dir)))?.state;
+    let (db, ..) = database::open_uncounted(&env, dir, me)?;
+    let state = crate::recover::committed(&db).map_err(|e| e.at(&database::database_path(&env, dir)))?.state;
     let others = state.nodes.values().filter(|node| node.id != me && !state.retired.contains(&me));
     Ok(others.map(|node| node.name.clone()).collect())
 }
 
-/// True if the store in `dir` records that the cluster refused it as rolled back or copied. The node must be stopped.
+/// True if the database in `dir` records that the cluster refused it as rolled back or copied. The node must be
+/// stopped.
 #[must_use]
 pub fn was_refused(dir: &Path, me: NodeId) -> bool {
-    let opened = store::open_uncounted(&System::new(crate::boot_time), dir, me);
+    let opened = database::open_uncounted(&System::new(crate::boot_time), dir, me);
     opened.is_ok_and(|(db, ..)| matches!(db.outdated(), Ok(Some(_))))
 }
 
-/// Removes the store of a stopped node, whatever it holds.
+/// Removes the database of a stopped node, whatever it holds.
 ///
 /// # Errors
 /// A file cannot be removed.
-pub fn remove_store(dir: &Path) -> Result<(), ControlError> {
-    store::remove(&System::new(crate::boot_time), dir)
+pub fn remove_database(dir: &Path) -> Result<(), ControlError> {
+    database::remove(&System::new(crate::boot_time), dir)
 }
 
 /// The cluster's answer to a node that is about to join.
@@ -220,25 +222,25 @@ pub enum JoinReply {
     Refused(String),
 }
 
-/// Sends the admin request of a joining node, whose store id is `store`, to the token's contacts in turn until one
-/// accepts it. For clusters without TLS.
+/// Sends the admin request of a joining node, whose database id is `database`, to the token's contacts in turn until
+/// one accepts it. For clusters without TLS.
 ///
 /// # Errors
 /// No contact accepted the request, and some could not be asked. The error gives the reason for each of those.
-pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, TokenError> {
+pub async fn ask(token: &Token, database: DatabaseId, request: Vec<u8>) -> Result<JoinReply, TokenError> {
     let env = System::new(crate::boot_time);
     let me = Sender {
         cluster: Some(token.cluster),
-        // A node that rejoins uses a dummy id: under its own id, the other nodes would refuse its new store.
+        // A node that rejoins uses a dummy id: under its own id, the other nodes would refuse its new database.
         node: if token.rejoins.is_some() { NodeId(u64::MAX) } else { token.node },
-        store,
+        database,
         // The node has not started yet, so it has no incarnation.
         incarnation: Incarnation::default(),
     };
     let mut failures = Vec::new();
     let mut refused = None;
     for contact in &token.contacts {
-        let to = Some((contact.node, contact.store));
+        let to = Some((contact.node, contact.database));
         let request = RpcRequest { from: me, to, body: RequestBody::Admin(request.clone()) };
         match timeout(JOIN_CALL_TIMEOUT, exchange(&env, contact, &request)).await {
             // Try the next contact: its cluster state may be newer.
@@ -292,7 +294,7 @@ mod tests {
     fn a_token_is_read_as_it_is_pasted() {
         let contact = Contact {
             node: NodeId(1),
-            store: StoreId(9),
+            database: DatabaseId(9),
             control: "db1.example:7100".into(),
             key: Some(Fingerprint([3; 32])),
         };

@@ -1,7 +1,7 @@
 //! The control plane: a small Raft group that decides who is primary and who is in sync. Block data never goes through
 //! Raft. The state machine and its decisions are in `blkrepl-cluster`; this crate replicates and stores them.
 //!
-//! - `store`: votes, log and state in redb, on a thread of its own;
+//! - `database`: votes, log and state in redb, on a thread of its own;
 //! - `rpc`, `network`, `pieces`: messages, and who may send them;
 //! - `node`: a running node, seen from outside as [`Control`];
 //! - `environment`, `runtime`: clock, network, disk and tasks, which the simulator replaces;
@@ -11,6 +11,7 @@
 //!
 //! The types of openraft and redb stay within this crate.
 
+mod database;
 #[cfg(test)]
 mod encoding_tests;
 mod environment;
@@ -24,14 +25,14 @@ mod pieces;
 mod recover;
 mod rpc;
 mod runtime;
-mod store;
 mod type_config;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use database::{BOOT_FILE, DATABASE_FILE, DatabaseWorker};
 pub use environment::{
-    BoxFuture, ControlListener, Credentials, Environment, IncomingConnection, RawFile, StoreDir, StoreFile,
-    Stream, System,
+    BoxFuture, ControlListener, Credentials, DatabaseDir, DatabaseFile, Environment, IncomingConnection,
+    RawFile, Stream, System,
 };
 pub use error::{CallError, ControlError, SubmitError};
 pub use network::Delivery;
@@ -42,7 +43,6 @@ pub use node::{
 pub use recover::{RECOVERED_EPOCH_STEP, RecoverReport, RecoveredVolume, recover_force, recover_force_in};
 pub use rpc::{ADMIN_BYTES_MAX, only_votes, removed};
 pub use runtime::{Host, HostTask, enter};
-pub use store::{BOOT_FILE, STORE_FILE, StoreWorker};
 
 /// Locks a mutex of the control plane, ignoring poisoning. No code panics while it holds such a mutex, the guarded data
 /// is valid at every step, and no guard is held across an await.

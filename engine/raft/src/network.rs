@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::codec::CodecError;
 use blkrepl_cluster::level::{Level, Speaks};
-use blkrepl_cluster::state::{ClusterState, StoreId};
+use blkrepl_cluster::state::{ClusterState, DatabaseId};
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 use openraft::error::{
     Fatal, InstallSnapshotError, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError,
@@ -108,7 +108,7 @@ struct PeerConnections {
 struct PeersState {
     env: Arc<dyn Environment>,
     node: NodeId,
-    store: StoreId,
+    database: DatabaseId,
     incarnation: Incarnation,
     cluster: Mutex<Option<ClusterId>>,
     /// Addresses from this node's own config. The address that a node has registered is newer, and is tried first. The
@@ -139,7 +139,7 @@ impl Peers {
         let inner = PeersState {
             env,
             node: me.node,
-            store: me.store,
+            database: me.database,
             incarnation: me.incarnation,
             cluster: Mutex::new(me.cluster),
             contacts,
@@ -155,8 +155,8 @@ impl Peers {
 
     /// The identity that this node sends with its messages.
     pub(super) fn me(&self) -> Sender {
-        let PeersState { node, store, incarnation, .. } = *self.inner;
-        Sender { cluster: *lock(&self.inner.cluster), node, store, incarnation }
+        let PeersState { node, database, incarnation, .. } = *self.inner;
+        Sender { cluster: *lock(&self.inner.cluster), node, database, incarnation }
     }
 
     /// Sets the cluster id that this node sends with its messages. The caller has already stored it durably.
@@ -206,28 +206,28 @@ impl Peers {
         sent: Delivery,
         limit: Duration,
     ) -> Result<ReplyBody, CallError> {
-        let store = self.inner.state.borrow().nodes.get(&node).map(|n| n.store);
-        let Some(store) = store else {
+        let database = self.inner.state.borrow().nodes.get(&node).map(|n| n.database);
+        let Some(database) = database else {
             return Err(unreachable(node, "", "it is not in the cluster state here"));
         };
-        Ok(self.call_store(node, store, None, body, sent, limit).await?.body)
+        Ok(self.call_database(node, database, None, body, sent, limit).await?.body)
     }
 
-    /// Calls a node, and checks that the reply comes from the expected `store` [R13]. `hint` is an address to use if no
-    /// other is known.
-    async fn call_store(
+    /// Calls a node, and checks that the reply comes from the expected `database` [R13]. `hint` is an address to use if
+    /// no other is known.
+    async fn call_database(
         &self,
         node: NodeId,
-        store: StoreId,
+        database: DatabaseId,
         hint: Option<&str>,
         body: RequestBody,
         sent: Delivery,
         limit: Duration,
     ) -> Result<RpcReply, CallError> {
         let mine = self.me();
-        let request = RpcRequest { from: mine, to: Some((node, store)), body };
+        let request = RpcRequest { from: mine, to: Some((node, database)), body };
         let reply = self.exchange(node, hint, request, limit, sent).await?;
-        if (reply.from.node, reply.from.store) != (node, store) {
+        if (reply.from.node, reply.from.database) != (node, database) {
             // Another node may have this address now, so make the next call try the wanted node's next address.
             self.try_next_address(node, None);
         }
@@ -238,12 +238,12 @@ impl Peers {
         let known = rpc::check_sender(&self.inner.state.borrow(), &from);
         // The reply must carry this node's cluster id. That also holds for a receiver that had no cluster: it has
         // either adopted the id while handling the request, or refused the request.
-        let same = from.node == node && from.store == store && from.cluster == mine.cluster;
+        let same = from.node == node && from.database == database && from.cluster == mine.cluster;
         if !same || known.is_err() || self.is_refused(&from) {
             return Err(CallError::Impostor {
                 node,
-                expected: store,
-                found: from.store,
+                expected: database,
+                found: from.database,
                 cluster: from.cluster,
                 what: known.err().map_or_else(|| "its answer was refused".into(), |why| why.to_string()),
             });
@@ -277,7 +277,7 @@ impl Peers {
         let state = Arc::clone(&self.inner.state.borrow());
         let mut others = state.nodes.values().filter(|n| n.id != self.inner.node && !state.only_votes(n.id));
         others.any(|node| {
-            let held = lock(&self.inner.followers).held(node.id, node.store, leader);
+            let held = lock(&self.inner.followers).held(node.id, node.database, leader);
             held < Some(index) && self.answered_within(node.id, CANDIDATE_SILENCE_TIMEOUT)
         })
     }
@@ -530,7 +530,7 @@ impl Peers {
 
 /// True if the reply comes from the node that was asked, and not from another node at its address.
 fn is_meant(request: &RpcRequest, reply: &RpcReply) -> bool {
-    request.to.is_none_or(|to| to == (reply.from.node, reply.from.store))
+    request.to.is_none_or(|to| to == (reply.from.node, reply.from.database))
 }
 
 async fn transact(
@@ -572,7 +572,9 @@ impl RaftClient {
 
     async fn ask(&self, body: RequestBody, limit: Duration) -> Result<RpcReply, CallError> {
         let hint = Some(self.node.addr.as_str());
-        self.peers.call_store(self.target, self.node.store, hint, body, Delivery::Repeatably, limit).await
+        self.peers
+            .call_database(self.target, self.node.database, hint, body, Delivery::Repeatably, limit)
+            .await
     }
 
     /// Sends a snapshot, and returns the answer to its last piece, or to the piece that was not taken. `limit` is the
@@ -669,7 +671,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
             self.hold_back(leader, last).await;
         }
         let followers = &self.peers.inner.followers;
-        let held = lock(followers).held(self.target, self.node.store, leader);
+        let held = lock(followers).held(self.target, self.node.database, leader);
         let RpcReply { from, body } =
             self.ask(RequestBody::Append(rpc), option.hard_ttl()).await.map_err(|e| failed(&e))?;
         let ReplyBody::Append(response) = body else {

@@ -12,15 +12,15 @@ use std::path::Path;
 use blkrepl_cluster::history::{Entry, EntryKind};
 use blkrepl_cluster::level::Level;
 use blkrepl_cluster::service::Service;
-use blkrepl_cluster::state::{ClusterState, StoreId, VolumeRecord};
+use blkrepl_cluster::state::{ClusterState, DatabaseId, VolumeRecord};
 use blkrepl_core::types::{
     ClusterId, Epoch, Incarnation, LineageId, LogIndex, Member, NodeId, Reign, SlotSet, VolumeId,
 };
 use openraft::Membership;
 
+use crate::database::{self, AppliedState, DbError, apply_offline};
 use crate::environment::{Environment, System};
 use crate::error::ControlError;
-use crate::store::{self, AppliedState, DbError, apply_offline};
 use crate::type_config::{LogId, RaftNode, StoredMembership, Vote};
 
 /// The amount that a recovery adds to each volume's last known epoch. Large enough that the old cluster never reaches
@@ -34,8 +34,8 @@ pub struct RecoverReport {
     pub old_cluster: Option<ClusterId>,
     /// The new cluster.
     pub cluster: ClusterId,
-    /// The new identity of this node's store.
-    pub store: StoreId,
+    /// The new identity of this node's database.
+    pub database: DatabaseId,
     /// Volumes of the new cluster.
     pub volumes: Vec<RecoveredVolume>,
     /// Id and name of each volume that has no replica on this node. The new cluster does not have these volumes.
@@ -67,7 +67,7 @@ pub struct RecoveredVolume {
 /// Makes a new cluster of this node alone. The node must be stopped.
 ///
 /// # Errors
-/// The store is missing, in use, refused, or never belonged to a cluster; I/O errors.
+/// The database is missing, in use, refused, or never belonged to a cluster; I/O errors.
 pub fn recover_force(dir: &Path, me: NodeId) -> Result<RecoverReport, ControlError> {
     recover_force_in(&System::new(crate::boot_time), dir, me)
 }
@@ -81,8 +81,8 @@ pub fn recover_force_in(
     dir: &Path,
     me: NodeId,
 ) -> Result<RecoverReport, ControlError> {
-    let (db, _, boot) = store::open_uncounted(env, dir, me)?;
-    let path = store::store_path(env, dir);
+    let (db, _, boot) = database::open_uncounted(env, dir, me)?;
+    let path = database::database_path(env, dir);
     let failed = |e: DbError| e.at(&path);
     let mut machine = committed(&db).map_err(failed)?;
     if !machine.state.nodes.contains_key(&me) {
@@ -99,12 +99,12 @@ pub fn recover_force_in(
 
     let random = || env.random().map_err(ControlError::io("cannot draw a random number"));
     let cluster = ClusterId(random()?);
-    let store = StoreId(random()?);
+    let database = DatabaseId(random()?);
     let old_cluster = machine.state.cluster;
     let mut report = RecoverReport {
         old_cluster,
         cluster,
-        store,
+        database,
         volumes: Vec::new(),
         dropped: Vec::new(),
         nodes_lost: Vec::new(),
@@ -114,18 +114,18 @@ pub fn recover_force_in(
     for _ in 0..machine.state.volumes.len() {
         lineages.push(LineageId(random()?));
     }
-    rewrite(&mut machine, cluster, store, me, lineages, &mut report);
+    rewrite(&mut machine, cluster, database, me, lineages, &mut report);
     report.state = machine.state.clone();
     tell_history(&mut machine.state, me, &report, env.wall_ms());
     machine
         .state
         .check()
         .map_err(|why| ControlError::Damaged { path: path.clone(), what: why.to_string() })?;
-    store::restart_as(
-        env.store_dir(dir).as_ref(),
+    database::restart_as(
+        env.database_dir(dir).as_ref(),
         &db,
         boot,
-        store,
+        database,
         &machine,
         cluster,
         &Vote::new(term, me.0),
@@ -135,7 +135,7 @@ pub fn recover_force_in(
 
 /// The state with all entries applied that are known to be committed. Later entries of the log may never have been
 /// committed.
-pub(super) fn committed(db: &store::Db) -> Result<AppliedState, DbError> {
+pub(super) fn committed(db: &database::Db) -> Result<AppliedState, DbError> {
     let mut machine = db.machine()?;
     let applied = machine.last_applied.map_or(0, |id| id.index);
     let committed = db.committed()?.map_or(0, |id| id.index);
@@ -159,7 +159,7 @@ fn tell_history(state: &mut ClusterState, me: NodeId, report: &RecoverReport, ti
 fn rewrite(
     machine: &mut AppliedState,
     cluster: ClusterId,
-    store: StoreId,
+    database: DatabaseId,
     me: NodeId,
     lineages: Vec<LineageId>,
     report: &mut RecoverReport,
@@ -204,7 +204,7 @@ fn rewrite(
     lost.values().for_each(|node| state.forget_host(&node.name));
     report.nodes_lost = lost.into_iter().map(|(id, node)| (id, node.name)).collect();
     if let Some(node) = state.nodes.get_mut(&me) {
-        node.store = store;
+        node.database = database;
     }
     // The recovery gets a log index of its own, so that the configs before and after it have different indexes.
     let last = machine.last_applied.unwrap_or_default();
@@ -234,7 +234,7 @@ fn rewrite(
     state.pools.leftovers.retain(|left| !volumes.contains_key(&left.volume));
     state.backups.retain(|volume, _| state.volumes.contains_key(volume));
     state.written.retain(|volume, _| state.volumes.contains_key(volume));
-    let nodes = BTreeMap::from([(me.0, RaftNode { store, addr })]);
+    let nodes = BTreeMap::from([(me.0, RaftNode { database, addr })]);
     let membership = Membership::new(vec![[me.0].into()], nodes);
     machine.membership = StoredMembership::new(Some(next), membership);
 }
@@ -336,17 +336,17 @@ mod tests {
         services.every_node = [("log".into(), whole)].into();
         services.maintenance = Some(1);
         let cluster = ClusterId(5);
-        let store = StoreId(6);
+        let database = DatabaseId(6);
         let mut report = RecoverReport {
             old_cluster: None,
             cluster,
-            store,
+            database,
             volumes: Vec::new(),
             dropped: Vec::new(),
             nodes_lost: Vec::new(),
             state: ClusterState::default(),
         };
-        rewrite(&mut machine, cluster, store, me, vec![LineageId(9)], &mut report);
+        rewrite(&mut machine, cluster, database, me, vec![LineageId(9)], &mut report);
         assert_eq!((machine.state.written(VOL, me), machine.state.written(VOL, lost)), (Some(written), None));
         assert_eq!(machine.state.services.slow_fences, [(me, 3)].into());
         let services = &machine.state.services;

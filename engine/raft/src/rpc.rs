@@ -1,8 +1,8 @@
 //! Messages between the control planes of two nodes, how they are framed, and who may send what.
 //!
 //! Every request and every reply carries the sender's identity. A node answers Raft traffic only if the sender's
-//! cluster and store are those that the membership knows, and its incarnation is the known one or newer [R13, R19]. A
-//! caller accepts a reply on the same terms. No function here does more than one frame's I/O.
+//! cluster and database are those that the membership knows, and its incarnation is the known one or newer [R13, R19].
+//! A caller accepts a reply on the same terms. No function here does more than one frame's I/O.
 //!
 //! A connection begins with a greeting, in which both sides announce the feature levels that they support. The first
 //! release knows no levels: it treats a greeting as a plain `Identify`, and sends no greeting itself.
@@ -14,7 +14,7 @@ use blkrepl_cluster::codec::{self, CodecError, HEADER_LEN};
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, REJOIN};
 use blkrepl_cluster::lease::LeaseGrant;
 use blkrepl_cluster::level::{Level, Speaks};
-use blkrepl_cluster::state::{ClusterState, NodeRecord, StoreId};
+use blkrepl_cluster::state::{ClusterState, DatabaseId, NodeRecord};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{ClusterId, Health, Incarnation, Member, NodeId, ReplicaReport, VolumeId};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -38,7 +38,8 @@ const READ_AHEAD: usize = 64 << 10;
 pub(super) struct Sender {
     pub(super) cluster: Option<ClusterId>,
     pub(super) node: NodeId,
-    pub(super) store: StoreId,
+    #[serde(rename = "store")]
+    pub(super) database: DatabaseId,
     pub(super) incarnation: Incarnation,
 }
 
@@ -46,7 +47,7 @@ pub(super) struct Sender {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RpcRequest {
     pub(super) from: Sender,
-    pub(super) to: Option<(NodeId, StoreId)>,
+    pub(super) to: Option<(NodeId, DatabaseId)>,
     pub(super) body: RequestBody,
 }
 
@@ -173,7 +174,7 @@ pub(super) enum ReplyBody {
     Refused(String),
     /// The request was tried and failed; it may have taken effect.
     Failed(String),
-    /// The sender is not its node's newest incarnation, so its store was rolled back or copied. Holds the newest
+    /// The sender is not its node's newest incarnation, so its database was rolled back or copied. Holds the newest
     /// incarnation [R13].
     Outdated(Incarnation),
     /// The answer to a greeting.
@@ -232,10 +233,10 @@ pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), Re
         return Err(Refused::WrongState(removed(node)));
     }
     let Some(record) = state.nodes.get(&node) else { return Ok(()) };
-    if record.store != from.store {
+    if record.database != from.database {
         return Err(Refused::WrongState(format!(
             "{node} is known with state id {}, not {}; if it lost its disk, {REJOIN}",
-            record.store, from.store
+            record.database, from.database
         )));
     }
     match newer_run(state, from) {
@@ -257,23 +258,24 @@ pub fn removed(node: NodeId) -> String {
     )
 }
 
-/// Detects a sender whose store was rolled back or copied. Returns the registered incarnation of that store if that
-/// incarnation differs from the sender's, and its boot counter is at least the sender's. This is conclusive, because a
-/// node counts each start durably before it sends any message [R13].
+/// Detects a sender whose database was rolled back or copied. Returns the registered incarnation of that database if
+/// that incarnation differs from the sender's, and its boot counter is at least the sender's. This is conclusive,
+/// because a node counts each start durably before it sends any message [R13].
 pub(super) fn newer_run(state: &ClusterState, from: &Sender) -> Option<Incarnation> {
     if mutated(Mutation::R13) {
         return None;
     }
-    let record = state.nodes.get(&from.node).filter(|record| record.store == from.store)?;
+    let record = state.nodes.get(&from.node).filter(|record| record.database == from.database)?;
     record.incarnation.filter(|newest| *newest != from.incarnation && newest.boot >= from.incarnation.boot)
 }
 
-/// True if the sender may have rejoined with a new store while this node was away. Its Raft messages are then accepted:
-/// the sender stands for election only once the cluster has made its new store a voter, and this node may need those
-/// messages to learn of that.
+/// True if the sender may have rejoined with a new database while this node was away. Its Raft messages are then
+/// accepted: the sender stands for election only once the cluster has made its new database a voter, and this node may
+/// need those messages to learn of that.
 fn has_rejoined(state: &ClusterState, from: &Sender) -> bool {
     let is_later = |known: &NodeRecord| {
-        known.store != from.store && known.incarnation.is_none_or(|run| run.boot < from.incarnation.boot)
+        known.database != from.database
+            && known.incarnation.is_none_or(|run| run.boot < from.incarnation.boot)
     };
     state.level >= Level::REJOINING && state.nodes.get(&from.node).is_some_and(is_later)
 }
@@ -329,10 +331,10 @@ impl Receiver<'_> {
             return Ok(None);
         }
         let from = &request.from;
-        if request.to != Some((self.me.node, self.me.store)) {
+        if request.to != Some((self.me.node, self.me.database)) {
             return Err(Refused::WrongState(format!(
                 "the request is not meant for {} with state id {}; if it lost its disk, {REJOIN}",
-                self.me.node, self.me.store
+                self.me.node, self.me.database
             )));
         }
         match (self.me.cluster, from.cluster) {
@@ -368,9 +370,9 @@ mod tests {
     use super::*;
 
     fn sender(node: u64, boot: u64) -> Sender {
-        let store = record(node, NodeKind::Data).store;
+        let database = record(node, NodeKind::Data).database;
         let incarnation = member(node, boot).incarnation;
-        Sender { cluster: Some(ClusterId(99)), node: NodeId(node), store, incarnation }
+        Sender { cluster: Some(ClusterId(99)), node: NodeId(node), database, incarnation }
     }
 
     fn vote() -> RequestBody {
@@ -381,11 +383,11 @@ mod tests {
         let mut c = Cluster::pair();
         c.register(1, 2);
         let receiver = Receiver { me, state: &c.state, contacts: &[NodeId(1), NodeId(2)] };
-        receiver.check(&RpcRequest { from, to: Some((to.node, to.store)), body })
+        receiver.check(&RpcRequest { from, to: Some((to.node, to.database)), body })
     }
 
     #[test]
-    fn r13_another_store_or_an_older_run_under_a_known_id_is_refused() {
+    fn r13_another_database_or_an_older_run_under_a_known_id_is_refused() {
         let me = sender(2, 1);
         assert_eq!(check(me, sender(1, 2), me, vote()), Ok(None));
         assert_eq!(check(me, sender(1, 3), me, vote()), Ok(None), "started anew, not registered yet");
@@ -393,10 +395,10 @@ mod tests {
         let mut twin = sender(1, 2);
         twin.incarnation.nonce += 1;
         check(me, twin, me, vote()).unwrap_err();
-        let other = Sender { store: StoreId(123), ..sender(1, 9) };
+        let other = Sender { database: DatabaseId(123), ..sender(1, 9) };
         check(me, other, me, vote()).unwrap_err();
-        // Addressed to the store that this node had before it lost its disk.
-        let lost = Sender { store: StoreId(5), ..me };
+        // Addressed to the database that this node had before it lost its disk.
+        let lost = Sender { database: DatabaseId(5), ..me };
         check(lost, sender(1, 2), me, vote()).unwrap_err();
     }
 
@@ -429,7 +431,7 @@ mod tests {
         c.state.security = Some(security);
         let me = sender(2, 1);
         let may = |node, body| {
-            let request = RpcRequest { from: sender(node, 1), to: Some((me.node, me.store)), body };
+            let request = RpcRequest { from: sender(node, 1), to: Some((me.node, me.database)), body };
             Receiver { me, state: &c.state, contacts: &[] }.check(&request).is_ok()
         };
         let incarnation = member(3, 1).incarnation;
@@ -486,8 +488,8 @@ mod tests {
             let me = Sender { cluster: clusters.0.map(ClusterId), ..sender(2, 9) };
             let mut from = Sender { cluster: clusters.1.map(ClusterId), ..sender(node, boot) };
             from.incarnation.nonce += u64::from(twin);
-            from.store = if lost_disk { StoreId(5) } else { from.store };
-            let to = if strayed { StoreId(6) } else { me.store };
+            from.database = if lost_disk { DatabaseId(5) } else { from.database };
+            let to = if strayed { DatabaseId(6) } else { me.database };
             let body = match kind {
                 0 => RequestBody::Identify,
                 1 => vote(),
@@ -497,7 +499,7 @@ mod tests {
             let receiver = Receiver { me, state: &c.state, contacts: &contacts };
             let found = receiver.check(&RpcRequest { from, to: Some((me.node, to)), body });
 
-            // A known node must use its recorded store, and be its registered incarnation or one that started later.
+            // A known node must use its recorded database, and be its registered incarnation or one that started later.
             let registered = c.state.newest(NodeId(node));
             let known = c.state.nodes.contains_key(&NodeId(node));
             let own_run = registered.is_none_or(|run| run == from.incarnation || run.boot < from.incarnation.boot);

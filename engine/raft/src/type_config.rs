@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use blkrepl_cluster::command::{Applied, Command, Leadership};
-use blkrepl_cluster::state::StoreId;
+use blkrepl_cluster::state::DatabaseId;
 use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -20,11 +20,12 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// A node as the Raft membership records it: its store id, so that another store under the same node id cannot vote in
-/// its place [R13], and its address at the time it was added.
+/// A node as the Raft membership records it: its database id, so that another database under the same node id cannot
+/// vote in its place [R13], and its address at the time it was added.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct RaftNode {
-    pub(super) store: StoreId,
+    #[serde(rename = "store")]
+    pub(super) database: DatabaseId,
     pub(super) addr: String,
 }
 

@@ -194,8 +194,8 @@ impl LocatedReplica {
         }
     }
 
-    /// Records the location as the replica's place, and sees to it that a logical volume exists, is active, and has `size`
-    /// bytes. `overwrite`: an operator has given up whatever metadata is in the way.
+    /// Records the location as the replica's place, and sees to it that a logical volume exists, is active, and has
+    /// `size` bytes. `overwrite`: an operator has given up whatever metadata is in the way.
     ///
     /// # Errors
     /// [`FilesError::Pool`] if a later try may succeed.

@@ -1,6 +1,6 @@
 //! A small cluster state and its reports, for unit tests.
 
-use blkrepl_cluster::{ClusterState, NodeAddrs, NodeKind, NodeRecord, StoreId, Tenure, VolumeRecord};
+use blkrepl_cluster::{ClusterState, DatabaseId, NodeAddrs, NodeKind, NodeRecord, Tenure, VolumeRecord};
 use blkrepl_core::types::{
     ClusterId, ConfiguredReplica as CommittedReplica, Epoch, Geometry, Growth, Health, Incarnation,
     LineageId, LogIndex, Member, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaSlot, ReplicaState,
@@ -29,7 +29,7 @@ pub(crate) fn cluster(in_sync: &[u64]) -> ClusterState {
             name: format!("n{id}"),
             kind: if id == 3 { NodeKind::Witness } else { NodeKind::Data },
             addrs: NodeAddrs { nbd: format!("10.0.0.{id}:10809"), ..NodeAddrs::default() },
-            store: StoreId(u128::from(id)),
+            database: DatabaseId(u128::from(id)),
             incarnation: Some(member(id).incarnation),
             os_boot: 0,
         };

@@ -118,7 +118,7 @@ fn ips(state: &ClusterState, address: &str) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::{Attachment, NodeKind, StoreId};
+    use blkrepl_cluster::{Attachment, DatabaseId, NodeKind};
     use blkrepl_core::types::LogIndex;
 
     use super::*;
@@ -131,7 +131,7 @@ mod tests {
             name: format!("n{id}"),
             kind: NodeKind::Data,
             addrs,
-            store: StoreId(u128::from(id)),
+            database: DatabaseId(u128::from(id)),
             incarnation: None,
             os_boot: 0,
         };

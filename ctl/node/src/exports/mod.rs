@@ -323,7 +323,10 @@ impl Exports for NodeExports {
         Ok(ExportInfo {
             rotational: nature.is_some_and(|nature| nature.rotational),
             // A replica on a device writes zeroes for a trim, so `mkfs` or `fstrim` would fill a thin pool.
-            trims: !state.pools.sites(volume.id).any(|site| site.backing().is_some_and(|b| b.is_thin_lvm())),
+            trims: !state
+                .pools
+                .locations(volume.id)
+                .any(|location| location.backing().is_some_and(|b| b.is_thin_lvm())),
             lineage: Some(volume.lineage.0),
             fast_zero: nature.is_some_and(|nature| nature.makes_holes),
             // Use the replica's size: the cluster state may show a larger size before the volume's thread has it.

@@ -16,8 +16,8 @@ pub enum Wanted<'a> {
     Joined(Option<&'a Token>),
 }
 
-/// True if the node's directory has a store.
-pub fn has_store(config: &NodeConfig) -> bool {
+/// True if the node's directory has a database.
+pub fn has_database(config: &NodeConfig) -> bool {
     config.dir.join("control.redb").exists()
 }
 
@@ -40,14 +40,14 @@ pub fn existing(
         Wanted::Joined(token) => (token, token.map_or(&has.name, |token| &token.name).clone()),
     };
     anyhow::ensure!(
-        token.is_some() || has_store(&has),
+        token.is_some() || has_database(&has),
         "{} exists, but {} has no cluster state; mount the file system of that directory. \
          Only if this node never ran, remove it with `blkrepl uninit`",
         has.file.display(),
         has.dir.display()
     );
     // A `join` that was cut short goes on.
-    if !has_store(&has) || token.is_some() && join::is_unused(&has.dir, has.id) {
+    if !has_database(&has) || token.is_some() && join::is_unused(&has.dir, has.id) {
         return Ok(None);
     }
     let (id, kind) = token.map_or((has.id, has.kind), |token| (token.node, token.kind));
@@ -69,14 +69,14 @@ pub fn existing(
     Extras { services: false, ..extras }.around(layout.config, set_up).map(Some)
 }
 
-/// The answer of a command that has changed nothing. The store may be in use, so its id is not read.
+/// The answer of a command that has changed nothing. The database may be in use, so its id is not read.
 pub fn found_as_it_is(node: &NodeConfig, file: &Path) -> SetUp {
     let text = format!("{} exists already", node.name);
     SetUp {
         node: node.name.clone(),
         dir: node.dir.clone(),
         config: file.into(),
-        store: String::new(),
+        database: String::new(),
         text,
         outcome: None,
         remarks: Vec::new(),

@@ -1,11 +1,11 @@
-//! `blkrepl init` and `blkrepl cluster recover`: offline operations on the control store of a stopped node.
+//! `blkrepl init` and `blkrepl cluster recover`: offline operations on the Raft database of a stopped node.
 //!
-//! Making the store is an explicit step, because a node that finds its store missing must never quietly
+//! Making the database is an explicit step, because a node that finds its database missing must never quietly
 //! make a new one: it would vote a second time [R13]. A forced recovery makes this node the sole voter of
 //! a new cluster and starts a new lineage for every volume [R17, R19].
 
 use anyhow::{Context, bail};
-use blkrepl_cluster::StoreId;
+use blkrepl_cluster::DatabaseId;
 use blkrepl_host::config::NodeConfig;
 use blkrepl_host::node_dir::{DirLock, PID_FILE};
 use blkrepl_raft::ControlError;
@@ -15,20 +15,20 @@ use serde::Serialize;
 use super::set_back::Admitted;
 use crate::events::wall_seconds;
 
-/// Creates a node's store, and returns the store's id.
+/// Creates a node's database, and returns the database's id.
 ///
 /// # Errors
-/// A store exists already, the node is running, or the directory cannot be used.
+/// A database exists already, the node is running, or the directory cannot be used.
 pub fn create(config: &NodeConfig) -> anyhow::Result<String> {
     durable::create_dir_all(&config.dir)
         .with_context(|| format!("cannot create {}", config.dir.display()))?;
     let lock = DirLock::take(&config.dir, PID_FILE, "init")?;
-    let store: StoreId = blkrepl_raft::init(&config.dir, config.id)?;
+    let database: DatabaseId = blkrepl_raft::init(&config.dir, config.id)?;
     drop(lock);
-    Ok(store.to_string())
+    Ok(database.to_string())
 }
 
-/// Makes the store if the directory holds none (for `dev`, whose directory is its own).
+/// Makes the database if the directory holds none (for `dev`, whose directory is its own).
 ///
 /// # Errors
 /// As [`create`].
@@ -61,8 +61,8 @@ pub struct Recovered {
 /// Makes this node the sole voter of a new cluster.
 ///
 /// # Errors
-/// `force` is not given, the store was rolled back and `rolled_back` does not say so, the node runs,
-/// or its store cannot be used.
+/// `force` is not given, the database was rolled back and `rolled_back` does not say so, the node runs,
+/// or its database cannot be used.
 pub fn recover(config: &NodeConfig, force: bool, rolled_back: bool) -> anyhow::Result<Recovered> {
     if !rolled_back && blkrepl_raft::join::was_refused(&config.dir, config.id) {
         bail!(

@@ -1,4 +1,4 @@
-//! Setting up a machine in one command: its config file, its store, and, if it joins a cluster, its admission.
+//! Setting up a machine in one command: its config file, its database, and, if it joins a cluster, its admission.
 
 pub mod again;
 mod extras;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{NodeKind, StoreId};
+use blkrepl_cluster::{DatabaseId, NodeKind};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::address::Address;
 use blkrepl_host::config::{self, NodeConfig};
@@ -66,8 +66,9 @@ pub struct SetUp {
     pub dir: PathBuf,
     /// The node's config file.
     pub config: PathBuf,
-    /// The id of the node's store.
-    pub store: String,
+    /// The id of the node's database.
+    #[serde(rename = "store")]
+    pub database: String,
     /// A summary for the operator.
     pub text: String,
     /// The first words of that text, such as "n2 has joined", unless nothing has changed.
@@ -79,12 +80,12 @@ pub struct SetUp {
 }
 
 impl SetUp {
-    fn new(config: &NodeConfig, store: String, outcome: String) -> Self {
+    fn new(config: &NodeConfig, database: String, outcome: String) -> Self {
         Self {
             node: config.name.clone(),
             dir: config.dir.clone(),
             config: config.file.clone(),
-            store,
+            database,
             text: format!("{outcome}; start it: {}", how_to_start(config)),
             outcome: Some(outcome),
             remarks: Vec::new(),
@@ -225,7 +226,7 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
 }
 
 /// Removes the config that an earlier `join` wrote for this name, so that the command can be repeated with corrected
-/// options. Does so only if the config is unedited and its node has never run. With the same token the store stays,
+/// options. Does so only if the config is unedited and its node has never run. With the same token the database stays,
 /// since the cluster may know it.
 fn take_back(token: &Token, layout: &NodeLayout<'_>) -> anyhow::Result<()> {
     let Ok(old) = config::load(layout.config) else { return Ok(()) };
@@ -245,11 +246,12 @@ fn take_back(token: &Token, layout: &NodeLayout<'_>) -> anyhow::Result<()> {
     });
     if !is_as_written
         || !join::is_unused(&old.dir, old.id)
-        || join::store_of(&old.dir, old.id, token.cluster).is_err()
+        || join::database_of(&old.dir, old.id, token.cluster).is_err()
     {
         return Ok(());
     }
-    // A higher id in the token means that the cluster has given the name out again, so it does not know the old store.
+    // A higher id in the token means that the cluster has given the name out again, so it does not know the old
+    // database.
     if old.id < token.node {
         join::remove_unused(&old.dir, old.id)?;
     }
@@ -286,7 +288,7 @@ fn how_to_start(config: &NodeConfig) -> String {
 /// Makes a machine a cluster of its own, that others can join.
 ///
 /// # Errors
-/// There is a config or a store already; a file cannot be written; the address or the name is not usable.
+/// There is a config or a database already; a file cannot be written; the address or the name is not usable.
 pub fn alone(layout: &NodeLayout<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
     let name = name.map_or_else(host_name, str::to_owned);
     config::check_name(&name).map_err(|why| anyhow::anyhow!("{why}; choose one with --name"))?;
@@ -299,9 +301,9 @@ pub fn alone(layout: &NodeLayout<'_>, name: Option<&str>) -> anyhow::Result<SetU
     check_layout(layout)?;
     let text = text(layout, NodeId(1), &name, NodeKind::Data, true)?;
     let config = config::parse(&std::path::absolute(layout.config)?, &text)?;
-    // Write the config last, so that an interrupted command can be repeated. An unused store comes from such an
-    // attempt: no other command creates a store for a config without a `[[cluster]]` list.
-    let store = match init::create(&config) {
+    // Write the config last, so that an interrupted command can be repeated. An unused database comes from such an
+    // attempt: no other command creates a database for a config without a `[[cluster]]` list.
+    let database = match init::create(&config) {
         Err(_) if join::is_unused(&config.dir, config.id) => {
             join::remove_unused(&config.dir, config.id)?;
             init::create(&config)
@@ -310,7 +312,7 @@ pub fn alone(layout: &NodeLayout<'_>, name: Option<&str>) -> anyhow::Result<SetU
     }?;
     files::found(&[(config.id, Files::of(&config.dir))])?;
     write(layout.config, &text)?;
-    Ok(SetUp::new(&config, store, format!("{name} is a cluster of its own")))
+    Ok(SetUp::new(&config, database, format!("{name} is a cluster of its own")))
 }
 
 /// Lets a machine join a cluster, with this `key` or a new one. May be repeated after it was cut short.
@@ -339,9 +341,9 @@ pub fn join(token: &Token, layout: &NodeLayout<'_>, key: Option<&Key>) -> anyhow
         .with_context(|| format!("cannot create {}", config.dir.display()))?;
     let _lock = DirLock::take(&config.dir, PID_FILE, "join")?;
     let keys = Files::of(&config.dir);
-    let store = match join::init_joining(&config.dir, config.id, token.cluster, 0) {
-        Err(ControlError::Exists(_)) => join::store_of(&config.dir, config.id, token.cluster),
-        Ok(store) => keys.remove().map(|()| Ok(store))?,
+    let database = match join::init_joining(&config.dir, config.id, token.cluster, 0) {
+        Err(ControlError::Exists(_)) => join::database_of(&config.dir, config.id, token.cluster),
+        Ok(database) => keys.remove().map(|()| Ok(database))?,
         failed => failed,
     }?;
     if let Some(key) = key
@@ -350,11 +352,11 @@ pub fn join(token: &Token, layout: &NodeLayout<'_>, key: Option<&Key>) -> anyhow
     {
         keys.set_key(key)?;
     }
-    // Write the config after the store, so that an unusable directory leaves no config behind that names it.
+    // Write the config after the database, so that an unusable directory leaves no config behind that names it.
     if is_new {
         write(layout.config, &text)?;
     }
-    let remark = match ask(token, &config, store, &keys)? {
+    let remark = match ask(token, &config, database, &keys)? {
         Ok(remark) => remark,
         Err(refusal) => {
             let is_ours = std::fs::read_to_string(&config.file).is_ok_and(|found| found == text);
@@ -367,7 +369,7 @@ pub fn join(token: &Token, layout: &NodeLayout<'_>, key: Option<&Key>) -> anyhow
             bail!("{refusal}");
         }
     };
-    let mut made = SetUp::new(&config, store.to_string(), format!("{} has joined", config.name));
+    let mut made = SetUp::new(&config, database.to_string(), format!("{} has joined", config.name));
     if !remark.is_empty() {
         made.remark(remark);
     }
@@ -378,18 +380,18 @@ pub fn join(token: &Token, layout: &NodeLayout<'_>, key: Option<&Key>) -> anyhow
 fn ask(
     token: &Token,
     config: &NodeConfig,
-    store: StoreId,
+    database: DatabaseId,
     keys: &Files,
 ) -> anyhow::Result<Result<String, Refusal>> {
     let addrs = config.addrs();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let again = |why| anyhow::anyhow!("{why}; mend that and type the same command again");
     if let Some(authority) = token.authority {
-        let joined = runtime.block_on(enrol::join(token, authority, keys, store, addrs));
+        let joined = runtime.block_on(enrol::join(token, authority, keys, database, addrs));
         return joined.map_err(|error| again(format!("{error:#}")));
     }
-    let request = rpc::encode(calls::Admit { node: token.node, secret: token.secret, store, addrs })?;
-    let answer = runtime.block_on(join::ask(token, store, request));
+    let request = rpc::encode(calls::Admit { node: token.node, secret: token.secret, database, addrs })?;
+    let answer = runtime.block_on(join::ask(token, database, request));
     let admitted = match answer {
         Ok(JoinReply::Said(answer)) => match rpc::decode::<calls::Admit>(&answer, "the cluster") {
             Ok(remark) => Ok(Ok(remark)),

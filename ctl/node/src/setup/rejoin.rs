@@ -1,7 +1,7 @@
-//! Rejoins a restored or reinstalled machine to its cluster: with a new store and a new key, under the old
+//! Rejoins a restored or reinstalled machine to its cluster: with a new database and a new key, under the old
 //! name and id, and with the replicas that it has.
 //!
-//! Store and key are made in a directory of their own, and take the place of the old ones only once the cluster has
+//! Database and key are made in a directory of their own, and take the place of the old ones only once the cluster has
 //! admitted them. So a token that is refused changes nothing.
 
 use std::fs;
@@ -65,12 +65,12 @@ pub fn rejoin(
     let _lock = DirLock::take(&config.dir, PID_FILE, "join")?;
     let stage = config.dir.join(format!("{STAGE}{:016x}", join::key_of(token.secret) >> 64));
     durable::create_dir_all(&stage).with_context(|| format!("cannot create {}", stage.display()))?;
-    let store = match join::init_joining(&stage, config.id, token.cluster, starts) {
-        Err(ControlError::Exists(_)) => join::store_of(&stage, config.id, token.cluster),
+    let database = match join::init_joining(&stage, config.id, token.cluster, starts) {
+        Err(ControlError::Exists(_)) => join::database_of(&stage, config.id, token.cluster),
         made => made,
     }?;
     key.iter().try_for_each(|key| Files::of(&stage).set_key(key))?;
-    if let Err(refusal) = ask(token, &config, store, &Files::of(&stage))? {
+    if let Err(refusal) = ask(token, &config, database, &Files::of(&stage))? {
         remove_stage(&stage).with_context(|| format!("cannot remove {}", stage.display()))?;
         bail!("{refusal}");
     }
@@ -79,9 +79,9 @@ pub fn rejoin(
         write(&config.dir.join(COMPARE_FILE), "")?;
     }
     Files::of(&config.dir).copy_from(&Files::of(&stage))?;
-    join::replace_store(&config.dir, &stage)?;
+    join::replace_database(&config.dir, &stage)?;
     remove_stages(&config.dir).with_context(|| format!("cannot remove {}", stage.display()))?;
-    Ok(SetUp::new(&config, store.to_string(), format!("{} has rejoined", config.name)))
+    Ok(SetUp::new(&config, database.to_string(), format!("{} has rejoined", config.name)))
 }
 
 /// Removes a staging directory so that a power cut does not bring its keys back.

@@ -12,7 +12,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::issued::open_mirrors;
 use blkrepl_api::verify::date;
 use blkrepl_cluster::ClusterState;
-use blkrepl_raft::{BOOT_FILE, STORE_FILE};
+use blkrepl_raft::{BOOT_FILE, DATABASE_FILE};
 use serde::Serialize;
 
 use crate::cluster::Cluster;
@@ -108,7 +108,7 @@ impl Admitted {
 
 /// The times of a stopped node's files, as far as its file system keeps them.
 pub(crate) struct FileTimes {
-    store_created: Option<SystemTime>,
+    database_created: Option<SystemTime>,
     /// When the file that each start replaces was created, and when it was last written.
     boot: Option<(SystemTime, SystemTime)>,
 }
@@ -118,7 +118,7 @@ impl FileTimes {
     pub(crate) fn of(dir: &Path) -> Self {
         let both = |found: Metadata| found.created().ok().zip(found.modified().ok());
         Self {
-            store_created: fs::metadata(dir.join(STORE_FILE)).and_then(|found| found.created()).ok(),
+            database_created: fs::metadata(dir.join(DATABASE_FILE)).and_then(|found| found.created()).ok(),
             boot: fs::metadata(dir.join(BOOT_FILE)).ok().and_then(both),
         }
     }
@@ -126,7 +126,7 @@ impl FileTimes {
     /// True if another program has put the files there. An image of the whole file system leaves no such trace.
     fn are_restored(&self, last_entry: SystemTime) -> bool {
         let is_overwritten = |(created, written)| !(created..=created + WRITING_MAX).contains(&written);
-        self.store_created.is_some_and(|created| created > last_entry)
+        self.database_created.is_some_and(|created| created > last_entry)
             || self.boot.is_some_and(is_overwritten)
     }
 }
@@ -164,8 +164,8 @@ mod tests {
     #[test]
     fn files_count_as_restored_if_they_are_newer_than_their_content_or_were_overwritten() {
         let at = |second| UNIX_EPOCH + Duration::from_secs(second);
-        let are_restored = |store, created, written| {
-            FileTimes { store_created: Some(at(store)), boot: Some((at(created), at(written))) }
+        let are_restored = |database, created, written| {
+            FileTimes { database_created: Some(at(database)), boot: Some((at(created), at(written))) }
                 .are_restored(at(50))
         };
         assert!(!are_restored(10, 40, 40));
@@ -173,6 +173,6 @@ mod tests {
         assert!(are_restored(60, 60, 60), "copied");
         assert!(are_restored(10, 55, 60), "overwritten");
         assert!(are_restored(10, 55, 40), "overwritten, with the old time");
-        assert!(!FileTimes { store_created: None, boot: None }.are_restored(at(50)));
+        assert!(!FileTimes { database_created: None, boot: None }.are_restored(at(50)));
     }
 }

@@ -12,8 +12,8 @@ use blkrepl_storage::durable;
 use super::extras;
 use crate::peers::tls::files::Files;
 
-/// Removes the node's store and keys, and moves its config aside. Returns a text that says what was done. `force`: even
-/// if the cluster may need the node's vote.
+/// Removes the node's database and keys, and moves its config aside. Returns a text that says what was done. `force`:
+/// even if the cluster may need the node's vote.
 ///
 /// # Errors
 /// The node runs, holds a replica, or still belongs to a cluster with others; a file cannot be removed.
@@ -44,7 +44,7 @@ pub fn uninit(config: &NodeConfig, force: bool) -> anyhow::Result<String> {
     let never_ran = join::is_unused(&config.dir, config.id) && config.id.0 != 1;
     let remark = extras::undo(config)?;
     keys.remove()?;
-    join::remove_store(&config.dir)?;
+    join::remove_database(&config.dir)?;
     let file = config.file.display();
     let old = durable::with_suffix(&config.file, ".old");
     durable::rename(&config.file, &old).with_context(|| format!("cannot rename {file}"))?;

@@ -127,8 +127,8 @@ impl Volumes {
         provided
     }
 
-    /// Runs a step for the first replica of a new volume, after providing its storage. Fails unless the volume's locations
-    /// are still reserved.
+    /// Runs a step for the first replica of a new volume, after providing its storage. Fails unless the volume's
+    /// locations are still reserved.
     pub(crate) async fn with_first<T: Send + 'static>(
         self: &Arc<Self>,
         new: &NewVolume,

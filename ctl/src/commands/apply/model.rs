@@ -4,8 +4,8 @@
 use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::service::{self, ServiceOp};
 use blkrepl_cluster::{
-    Applied, ClusterOp, ClusterState, Command, Level, NodeAddrs, NodeKind, NodeRecord, Refused, RequestId,
-    StoreId, apply,
+    Applied, ClusterOp, ClusterState, Command, DatabaseId, Level, NodeAddrs, NodeKind, NodeRecord, Refused,
+    RequestId, apply,
 };
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, ClusterId, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId,
@@ -31,7 +31,7 @@ impl Model {
                 name: node.name.clone(),
                 kind: NodeKind::Data,
                 addrs: NodeAddrs::default(),
-                store: StoreId(id.0.into()),
+                database: DatabaseId(id.0.into()),
                 incarnation: Some(HOLDER.incarnation),
                 os_boot: 0,
             };

@@ -4,7 +4,7 @@ use blkrepl_core::types::{Fingerprint, NodeId};
 
 use super::{Effect, nodes, security};
 use crate::refused::Refused;
-use crate::state::{ClusterState, Duty, INVITATIONS_MAX, Invitation, NodeAddrs, NodeRecord, StoreId};
+use crate::state::{ClusterState, DatabaseId, Duty, INVITATIONS_MAX, Invitation, NodeAddrs, NodeRecord};
 
 /// Adds an invitation under the next node id. The caller finds that id by looking up the invitation's name.
 pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Effect {
@@ -34,7 +34,7 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     Ok(None)
 }
 
-/// Invites an existing node to rejoin with a new store. This replaces any earlier invitation of that node.
+/// Invites an existing node to rejoin with a new database. This replaces any earlier invitation of that node.
 pub(super) fn invite_again(
     state: &mut ClusterState,
     by: NodeId,
@@ -60,18 +60,18 @@ pub(super) fn revoke(state: &mut ClusterState, id: NodeId) -> Effect {
     Ok(None)
 }
 
-/// Admits the node that has the token's secret, and uses up the invitation. A repeated request with the same store id
-/// and public key succeeds without a change, because the first answer may have been lost.
+/// Admits the node that has the token's secret, and uses up the invitation. A repeated request with the same database
+/// id and public key succeeds without a change, because the first answer may have been lost.
 pub(super) fn admit(
     state: &mut ClusterState,
     id: NodeId,
     key: u128,
-    store: StoreId,
+    database: DatabaseId,
     addrs: NodeAddrs,
     public_key: Option<Fingerprint>,
 ) -> Effect {
     let known_key = state.security.as_ref().and_then(|security| security.nodes.get(&id).copied());
-    if state.nodes.get(&id).is_some_and(|node| node.store == store) && known_key == public_key {
+    if state.nodes.get(&id).is_some_and(|node| node.database == database) && known_key == public_key {
         return Ok(None);
     }
     let Some(invitation) = state.invitations.get(&id).filter(|invitation| invitation.key == key) else {
@@ -83,7 +83,7 @@ pub(super) fn admit(
     let kind = invitation.kind;
     let vote_only = invitation.vote_only;
     // A node that rejoins keeps its last incarnation, so its boot counter continues.
-    let record = NodeRecord { id, name, kind, addrs, store, incarnation: state.newest(id), os_boot: 0 };
+    let record = NodeRecord { id, name, kind, addrs, database, incarnation: state.newest(id), os_boot: 0 };
     if state.nodes.contains_key(&id) {
         nodes::check_addrs(&record.addrs)?;
     } else {
@@ -146,18 +146,18 @@ mod tests {
         }
     }
 
-    fn admit(node: u64, key: u128, store: u128) -> ClusterOp {
+    fn admit(node: u64, key: u128, database: u128) -> ClusterOp {
         ClusterOp::Admit {
             node: NodeId(node),
             key,
-            store: StoreId(store),
+            database: DatabaseId(database),
             addrs: NodeAddrs::default(),
             public_key: None,
         }
     }
 
     #[test]
-    fn a_token_admits_one_store_and_no_other() {
+    fn a_token_admits_one_database_and_no_other() {
         let mut c = cluster();
         c.must(invite("n4", 77, 0));
         c.refused(admit(4, 78, 1));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn r13_a_node_rejoins_once_and_not_after_its_old_store_has_started() {
+    fn r13_a_node_rejoins_once_and_not_after_its_old_database_has_started() {
         let mut c = cluster();
         c.must(ClusterOp::RaiseLevel(Level::REJOINING));
         let again = |key| ClusterOp::InviteAgain { node: NodeId(2), key, expires: 3600 };
@@ -196,7 +196,7 @@ mod tests {
         c.must(admit(2, 8, 55));
         c.refused(admit(2, 8, 56));
         let node = &c.state.nodes[&NodeId(2)];
-        assert_eq!((node.store, node.incarnation), (StoreId(55), Some(member(2, 2).incarnation)));
+        assert_eq!((node.database, node.incarnation), (DatabaseId(55), Some(member(2, 2).incarnation)));
         assert_eq!(*c.vol(), before);
     }
 

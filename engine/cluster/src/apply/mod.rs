@@ -170,8 +170,8 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Batch(_) => Err(Refused::Invalid("a batch is no command of its own".into())),
         ClusterOp::Revoke { node } => joining::revoke(state, node),
         ClusterOp::Wrote { by, replicas } => written::note(state, by, replicas),
-        ClusterOp::Admit { node, key, store, addrs, public_key } => {
-            joining::admit(state, node, key, store, addrs, public_key)
+        ClusterOp::Admit { node, key, database, addrs, public_key } => {
+            joining::admit(state, node, key, database, addrs, public_key)
         }
         ClusterOp::Pool(op) => pools::apply(state, index, origin, op),
         ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty).inspect(|_| {

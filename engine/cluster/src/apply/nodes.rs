@@ -57,7 +57,7 @@ pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(),
     if let Some(old) = state.nodes.get(&id) {
         return Err(Refused::Exists(format!(
             "{id} exists with state id {}; if it lost its disk, {REJOIN}",
-            old.store
+            old.database
         )));
     }
     if state.node_by_name(&record.name).is_some() {
@@ -114,7 +114,7 @@ pub(super) fn init_cluster(
 }
 
 /// Registers an incarnation of a node. An incarnation that is older than the registered incarnation, or differs from it
-/// but has the same boot counter, is refused: it comes from a store that was rolled back or copied [R2, R10, R13].
+/// but has the same boot counter, is refused: it comes from a database that was rolled back or copied [R2, R10, R13].
 pub(super) fn register(
     state: &mut ClusterState,
     node: NodeId,

@@ -206,8 +206,8 @@ pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId, stays: 
     }
 }
 
-/// Runs after each command. Turns the locations of replicas that are gone into leftovers, and forgets what concerns nodes
-/// and volumes that are gone. Looks only at the volumes in `touched`.
+/// Runs after each command. Turns the locations of replicas that are gone into leftovers, and forgets what concerns
+/// nodes and volumes that are gone. Looks only at the volumes in `touched`.
 pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, lost_node: bool) {
     let before = state.pools.leftovers.len();
     for &volume in touched {

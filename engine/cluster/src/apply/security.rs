@@ -147,7 +147,7 @@ mod tests {
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL, record};
     use crate::state::security::{Access, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
-    use crate::state::{NodeAddrs, NodeKind, StoreId};
+    use crate::state::{DatabaseId, NodeAddrs, NodeKind};
 
     fn key(number: u64) -> Fingerprint {
         let mut bytes = [0; 32];
@@ -202,9 +202,9 @@ mod tests {
     }
 
     fn admit(public_key: Option<u64>) -> ClusterOp {
-        let store = StoreId(4);
+        let database = DatabaseId(4);
         let addrs = NodeAddrs::default();
-        ClusterOp::Admit { node: NodeId(4), key: 7, store, addrs, public_key: public_key.map(key) }
+        ClusterOp::Admit { node: NodeId(4), key: 7, database, addrs, public_key: public_key.map(key) }
     }
 
     fn access(c: &Cluster, number: u64) -> Option<Access> {

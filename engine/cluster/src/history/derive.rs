@@ -160,7 +160,7 @@ impl Before {
             return vec![change(EntryKind::NodeJoined, "has joined the cluster")];
         };
         let mut changes = Vec::new();
-        if now.store != before.store {
+        if now.database != before.database {
             changes.push(change(EntryKind::NodeJoined, "has rejoined the cluster"));
         } else if now.incarnation != before.incarnation {
             let has_booted = before.incarnation.is_some() && now.os_boot != before.os_boot;

@@ -149,9 +149,9 @@ fn a_geometry_that_no_constructor_made_is_found() {
 }
 
 #[test]
-fn a_store_id_is_read_as_it_is_shown() {
-    let id = StoreId(0x0123_4567_89ab_cdef << 64 | 0xfe);
+fn a_database_id_is_read_as_it_is_shown() {
+    let id = DatabaseId(0x0123_4567_89ab_cdef << 64 | 0xfe);
     assert_eq!(id.to_string().parse(), Ok(id));
     assert_eq!("01234567-89ab-cdef-0000-0000000000fe".parse(), Ok(id));
-    assert!("store".parse::<StoreId>().is_err());
+    assert!("store".parse::<DatabaseId>().is_err());
 }

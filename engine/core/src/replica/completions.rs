@@ -57,7 +57,7 @@ impl Replica {
         match purpose {
             DiskPurpose::Meta(what) => match result {
                 Ok(_) => {
-                    if let Some(next) = self.local.store.handle_done(what) {
+                    if let Some(next) = self.local.metadata.handle_done(what) {
                         self.local.put_meta(next);
                     }
                     self.secondary.intents_changed(&mut self.local);

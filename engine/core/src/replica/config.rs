@@ -13,7 +13,7 @@ use crate::types::{ConfigView, Geometry, Member, NodeId, ReplicaSlot};
 
 impl Replica {
     pub(super) fn adopt_config(&mut self, config: ConfigView) {
-        let superblock = self.local.store.superblock();
+        let superblock = self.local.metadata.superblock();
         if config.volume != superblock.volume || config.replica(self.local.me.node).is_none() {
             return self.not_ours(&config);
         }
@@ -60,7 +60,7 @@ impl Replica {
     }
 
     fn not_ours(&mut self, config: &ConfigView) {
-        let reason = if config.volume == self.local.store.superblock().volume {
+        let reason = if config.volume == self.local.metadata.superblock().volume {
             // This replica was removed from the volume, so it stops serving and following. Its data stays untouched.
             self.leave_reign(config);
             "this node holds no replica of the volume any more".into()
@@ -116,7 +116,7 @@ impl Replica {
         self.local.slot = config.slot(me).unwrap_or(self.local.slot);
         for replica in config.replicas.iter().filter(|r| r.node != me) {
             let now = self.local.now;
-            if self.local.store.keep_dirty(replica.slot, replica.since) {
+            if self.local.metadata.keep_dirty(replica.slot, replica.since) {
                 self.local.suspects.suspect_all(replica.slot);
             }
             if !self.local.peers.contains_key(&replica.node) {
@@ -160,7 +160,7 @@ impl Replica {
         }
         if was && is {
             for slot in joined {
-                if let Some(bitmap) = self.local.store.dirty_mut(slot) {
+                if let Some(bitmap) = self.local.metadata.dirty_mut(slot) {
                     bitmap.clear_all();
                     self.local.suspects.clear(slot);
                 }

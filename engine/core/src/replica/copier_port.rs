@@ -44,7 +44,7 @@ impl Replica {
     #[must_use]
     pub fn changes(&self, from: u64, max: usize) -> Vec<Run> {
         self.local
-            .store
+            .metadata
             .dirty(CHANGE_SLOT)
             .map_or_else(Vec::new, |map| map.volume.runs(from).take(max).collect())
     }

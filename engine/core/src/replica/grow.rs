@@ -115,11 +115,11 @@ impl Replica {
         debug_assert!(to.size() > self.local.geometry.size(), "a volume only grows");
         debug_assert!(to.size() <= self.growing.ready.size(), "space is used before it is prepared [R25]");
         self.local.change_sizes(|superblock| superblock.grow(to));
-        let layout = self.local.store.superblock().layout();
-        self.local.store.intent_mut().volume.grow(&layout, true);
-        for (slot, since) in self.local.store.slots_given() {
+        let layout = self.local.metadata.superblock().layout();
+        self.local.metadata.intent_mut().volume.grow(&layout, true);
+        for (slot, since) in self.local.metadata.slots_given() {
             let written = self.growing.slots.contains(&(slot, since));
-            let Some(bitmap) = self.local.store.dirty_mut(slot).map(|b| &mut b.volume) else { continue };
+            let Some(bitmap) = self.local.metadata.dirty_mut(slot).map(|b| &mut b.volume) else { continue };
             let before = bitmap.len();
             let lacks_all = bitmap.count() == bitmap.len();
             bitmap.grow(&layout, written);
@@ -129,7 +129,7 @@ impl Replica {
                 bitmap.set_range(before, bitmap.len() - before);
             }
         }
-        self.local.intents.resize(&self.local.store);
+        self.local.intents.resize(&self.local.metadata);
         self.local.geometry = to;
         self.local.event(Event::Grown { size: to.size() });
     }
@@ -161,7 +161,7 @@ impl Replica {
         let Ok(to) = from.of_size(wanted) else { return };
         self.growing.work = Some(GrowWork {
             to,
-            slots: self.local.store.slots_given(),
+            slots: self.local.metadata.slots_given(),
             step: GrowStep::Extend,
             done: 0,
             total: 0,
@@ -213,13 +213,13 @@ impl Replica {
 
     /// Records the data object's new identity, which changes if a device is identified partly by its size.
     fn note_identity(&mut self, identity: DataIdentity) {
-        if self.local.store.trust == SuperblockTrust::Sound {
-            self.local.store.change_superblock(|sb| sb.identity = identity);
+        if self.local.metadata.trust == SuperblockTrust::Sound {
+            self.local.metadata.change_superblock(|sb| sb.identity = identity);
         }
     }
 
     fn write_groups(&mut self) {
-        let superblock = self.local.store.superblock();
+        let superblock = self.local.metadata.superblock();
         let volume = superblock.volume;
         let layout = superblock.layout();
         let work = self.growing.work.as_mut().expect(IS_GROWING);

@@ -32,8 +32,8 @@ impl Replica {
             && self.local.sums.is_idle()
             && !self.local.has_recent()
             && self.secondary.is_idle()
-            && (self.local.store.intent().is_empty() || self.keeps_intents())
-            && !self.local.store.has_unsaved_clears()
+            && (self.local.metadata.intent().is_empty() || self.keeps_intents())
+            && !self.local.metadata.has_unsaved_clears()
             && self.local.intents.touched() < self.local.recorded
             && self.local.peers.values().all(|peer| !peer.echo.waits())
             && self.primary.as_ref().is_none_or(|primary| primary.may_idle(&self.local))

@@ -109,7 +109,7 @@ impl Replica {
     pub fn new(boot: Boot) -> Self {
         let local = Local::new(boot);
         let growing = GrowthProgress::new(local.geometry);
-        let room = StoreRoom::new(local.geometry.store(), local.store.superblock().store_mark.identity);
+        let room = StoreRoom::new(local.geometry.store(), local.metadata.superblock().store_mark.identity);
         let mut replica = Self {
             local,
             primary: None,
@@ -345,7 +345,7 @@ impl Replica {
 
     /// Asserts the invariants that are cheap to check. Most of the checks run only in debug builds.
     fn check_invariants(&self) {
-        debug_assert!(self.local.intents.is_consistent(&self.local.store), "intent map and book differ");
+        debug_assert!(self.local.intents.is_consistent(&self.local.metadata), "intent map and book differ");
         if let Some(primary) = &self.primary {
             primary.check_invariants(&self.local);
             debug_assert!(
@@ -378,7 +378,7 @@ impl Replica {
         }
         let idle = self.primary.as_ref().is_none_or(|p| !p.has_requests()) && self.secondary.is_idle();
         if idle && self.local.failure.is_none() {
-            self.local.store.save_cleared(CLEARED_GROUPS_PER_TICK);
+            self.local.metadata.save_cleared(CLEARED_GROUPS_PER_TICK);
         }
     }
 

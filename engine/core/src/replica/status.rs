@@ -23,7 +23,7 @@ impl Replica {
         }
         // Report unhealthy until the superblock records this incarnation. Until then the replica's report is
         // incomplete, and the failover controller could prefer a worse replica that started sooner [R6].
-        if !self.local.store.superblock_durable(self.local.opened_version) {
+        if !self.local.metadata.superblock_durable(self.local.opened_version) {
             return Health::Unhealthy("it has just started and records its start".into());
         }
         let limit = self.local.settings().disk_timeout;
@@ -37,13 +37,13 @@ impl Replica {
     /// What the superblock records, for the failover controller [R6].
     #[must_use]
     pub fn report(&self) -> ReplicaReport {
-        let superblock = self.local.store.superblock();
+        let superblock = self.local.metadata.superblock();
         ReplicaReport {
-            trust: self.local.store.trust,
+            trust: self.local.metadata.trust,
             epoch: superblock.epoch,
             reign: superblock.reign,
             lineage: superblock.lineage,
-            member: if self.local.store.superblock_durable(self.local.opened_version) {
+            member: if self.local.metadata.superblock_durable(self.local.opened_version) {
                 self.local.claimed_member()
             } else {
                 None
@@ -75,7 +75,7 @@ impl Replica {
             health: self.health(),
             serving: self.primary.as_ref().is_some_and(|primary| primary.in_service(&self.local)),
             writes_acked: self.local.writes_acked,
-            intent_regions: self.local.store.intent().count(),
+            intent_regions: self.local.metadata.intent().count(),
             intent_hits: self.local.intents.hits,
             intent_misses: self.local.intents.misses,
             peers: self.local.peers.keys().map(|node| self.peer_status(*node)).collect(),

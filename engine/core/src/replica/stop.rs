@@ -65,7 +65,7 @@ impl Replica {
                     let idle = self.primary.as_ref().is_none_or(|p| p.started() == 0);
                     // A doubtful superblock gets no clean mark: writing the mark would make its two copies equal, and
                     // the next start would trust that superblock [R16].
-                    let is_sound = self.local.store.trust == SuperblockTrust::Sound;
+                    let is_sound = self.local.metadata.trust == SuperblockTrust::Sound;
                     let clean = idle && is_sound && self.local.disk.locks.is_empty();
                     self.local.stop = Stop::Flushing { flush, sums: self.local.sums.save_all(), clean };
                 }
@@ -82,21 +82,21 @@ impl Replica {
             {
                 let clean = *clean;
                 self.clear_intents(true);
-                let tickets = self.local.store.save_all();
+                let tickets = self.local.metadata.save_all();
                 self.local.stop = Stop::Saving { tickets, clean };
             }
             Stop::Saving { clean: false, .. } => self.stopped(),
-            Stop::Saving { tickets, .. } if tickets.iter().all(|t| self.local.store.redeemed(*t)) => {
+            Stop::Saving { tickets, .. } if tickets.iter().all(|t| self.local.metadata.redeemed(*t)) => {
                 let incarnation = self.local.incarnation();
-                let epoch = self.local.store.superblock().epoch;
+                let epoch = self.local.metadata.superblock().epoch;
                 let has_doubt = self.local.sums.has_doubt();
-                let version = self.local.store.change_superblock(|sb| {
+                let version = self.local.metadata.change_superblock(|sb| {
                     sb.sums.is_settled = sb.sums.is_used() && !has_doubt;
                     sb.clean = Some(CleanMark { incarnation, epoch });
                 });
                 self.local.stop = Stop::Marking { version };
             }
-            Stop::Marking { version } if self.local.store.superblock_durable(*version) => {
+            Stop::Marking { version } if self.local.metadata.superblock_durable(*version) => {
                 if !self.local.sums.has_doubt() {
                     self.local.sums.end_recent();
                 }

@@ -126,7 +126,7 @@ impl Replica {
         let named = config.geometry.store();
         // A forced promotion of a copy that is a mix of old and new, or of unknown content: its store describes other
         // content than the copy has [P15].
-        let superblock = self.local.store.superblock();
+        let superblock = self.local.metadata.superblock();
         let is_forced = config.in_sync == [self.local.me] && config.lineage != superblock.lineage;
         let is_spoiled = is_forced && (superblock.inconsistent.is_some() || superblock.member.is_none());
         let is_named = |own: Store| named.is_some_and(|named| named.id == own.id);
@@ -170,7 +170,7 @@ impl Replica {
             return;
         }
         let is_new = self.local.geometry.store().is_none();
-        self.local.store.take_store(store, &self.room.slots);
+        self.local.metadata.take_store(store, &self.room.slots);
         // The superblock in memory must have the store before its regions are marked: marks end where it ends.
         let epoch = self.local.config.as_ref().map_or(Epoch(0), |config| config.epoch);
         let mark = StoreMark { epoch, identity: self.room.identity };
@@ -181,18 +181,18 @@ impl Replica {
         }
         if is_new && self.room.is_late {
             self.local
-                .store
+                .metadata
                 .intent_mut()
                 .set_range(STORE_START / self.local.geometry.blocks_per_region(), u64::MAX);
-            for slot in self.local.store.slots().into_iter().filter(|slot| *slot != CHANGE_SLOT) {
+            for slot in self.local.metadata.slots().into_iter().filter(|slot| *slot != CHANGE_SLOT) {
                 self.local.mark_intents_for(slot);
             }
-            let tickets = self.local.store.save_all();
-            self.local.store.hold_superblock_until(tickets);
+            let tickets = self.local.metadata.save_all();
+            self.local.metadata.hold_superblock_until(tickets);
         }
         self.local.follow_sums(is_new);
         self.local.geometry = self.local.geometry.with_store(Some(store));
-        self.local.intents.resize(&self.local.store);
+        self.local.intents.resize(&self.local.metadata);
     }
 
     /// Forgets the blocks and bitmaps of a store that was given up, once no request uses them.
@@ -205,9 +205,9 @@ impl Replica {
             primary.drop_all_targets(&mut self.local);
             primary.end_pass(&mut self.local, Some("the snapshot space was given up"));
         }
-        self.local.store.drop_store();
+        self.local.metadata.drop_store();
         self.local.geometry = self.local.geometry.with_store(None);
-        self.local.intents.resize(&self.local.store);
+        self.local.intents.resize(&self.local.metadata);
     }
 
     pub(super) fn pump_store_room(&mut self) {
@@ -254,7 +254,7 @@ impl Replica {
             room.is_late = !self.local.is_member() || self.local.named_store().is_some();
         }
         let slots =
-            self.local.store.slots_given().into_iter().filter(|(slot, _)| *slot != CHANGE_SLOT).collect();
+            self.local.metadata.slots_given().into_iter().filter(|(slot, _)| *slot != CHANGE_SLOT).collect();
         room.work = Some(Work { from, to, slots, step: Step::Object, done: 0, total: 0 });
         self.local.put_disk(op, DiskPurpose::StoreRoom, None);
     }
@@ -311,7 +311,7 @@ impl Replica {
         let Some((mut work, to)) = self.take_work() else { return };
         if !matches!(work.step, Step::Metadata(_)) {
             let shape =
-                |store| StoreShape::new(self.local.store.superblock().volume, &self.local.geometry, store);
+                |store| StoreShape::new(self.local.metadata.superblock().volume, &self.local.geometry, store);
             let from = work.from.map(|from| shape(from).layout);
             let groups = GrowthWrites::from_optional(shape(to).salt, from, shape(to).layout, &work.slots);
             work.total += groups.byte_len();

@@ -23,7 +23,7 @@ impl fmt::Display for NodeId {
 
 /// One run of a node's process, identified by a boot counter and a random number. The node makes the counter durable
 /// before it sends any message. Incarnations are ordered by the counter. Two incarnations with the same counter but
-/// different random numbers come from two different Raft stores, and are never both valid.
+/// different random numbers come from two different Raft databases, and are never both valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Counts the starts of this node's process, from 1.

@@ -9,8 +9,8 @@ use blkrepl_core::types::Nanos;
 use tokio::io::DuplexStream;
 
 use super::*;
-use crate::environment::{BoxFuture, ControlListener, StoreDir};
-use crate::store::StoreWorker;
+use crate::database::DatabaseWorker;
+use crate::environment::{BoxFuture, ControlListener, DatabaseDir};
 
 const HEARTBEAT: Duration = Duration::from_millis(33);
 
@@ -62,11 +62,11 @@ impl Environment for Link {
         unreachable!("calls do not listen")
     }
 
-    fn store_dir(&self, _: &Path) -> Box<dyn StoreDir> {
+    fn database_dir(&self, _: &Path) -> Box<dyn DatabaseDir> {
         unreachable!("calls store nothing")
     }
 
-    fn start_store(&self, _: StoreWorker) -> io::Result<()> {
+    fn start_database(&self, _: DatabaseWorker) -> io::Result<()> {
         unreachable!("calls store nothing")
     }
 }
@@ -77,7 +77,7 @@ fn leader_with(handshake_ms: u64) -> (RaftClient, Arc<Link>) {
     let sender = |id| Sender {
         cluster: state.cluster,
         node: NodeId(id),
-        store: state.nodes[&NodeId(id)].store,
+        database: state.nodes[&NodeId(id)].database,
         incarnation: member(id, 1).incarnation,
     };
     let me = sender(1);
@@ -86,7 +86,7 @@ fn leader_with(handshake_ms: u64) -> (RaftClient, Arc<Link>) {
     let dialled = 0.into();
     let link = Arc::new(Link { follower, handshake_ms, dialled, heard: Arc::default() });
     let peers = Peers::new(Arc::clone(&link) as _, me, BTreeMap::new(), watch::channel(Arc::new(state)).1);
-    (peers.voter(2, &RaftNode { store: follower.store, addr: "follower:1".into() }), link)
+    (peers.voter(2, &RaftNode { database: follower.database, addr: "follower:1".into() }), link)
 }
 
 async fn beat(leader: &RaftClient, times: u32) {

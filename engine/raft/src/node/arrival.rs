@@ -1,7 +1,7 @@
 //! Checks at the start of a node. A new incarnation may be a second process with the identity of a running node [R30],
-//! or may start from a store that was rolled back [R13]. Its boot counter shows neither. So the new incarnation queries
-//! the other nodes before it stands for election, and they check that the node's previous incarnation is gone before
-//! they accept the new one. Unreachable nodes are not waited for.
+//! or may start from a database that was rolled back [R13]. Its boot counter shows neither. So the new incarnation
+//! queries the other nodes before it stands for election, and they check that the node's previous incarnation is gone
+//! before they accept the new one. Unreachable nodes are not waited for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use openraft::raft::VoteRequest;
 
 use super::inner::Inner;
 use super::{elections, renew};
+use crate::database::Remembers;
 use crate::lock;
 use crate::rpc::{ReplyBody, RequestBody, Sender};
 use crate::runtime::{Instant, spawn};
-use crate::store::Remembers;
 use crate::type_config::{LogId, Vote};
 
 /// Timeout for the probe that checks whether the incarnation that the cluster state records for a node still runs.
@@ -29,7 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Queries the other nodes, and lets this incarnation register and stand for election unless their answers show that
-/// its store was copied or rolled back.
+/// its database was copied or rolled back.
 pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
     let state = inner.current();
     let listens = inner.options.founders.iter().find(|f| f.id == inner.me).map(|f| &f.addrs.control);
@@ -42,7 +42,7 @@ pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
     let theirs = inner.last_entry_of_others(&state).await;
     // The only voter takes part in every election, so it must know of every leader.
     let alone = if inner.voters().into_iter().eq([inner.me]) {
-        inner.store().map(|store| store.vote())
+        inner.database().map(|database| database.vote())
     } else {
         None
     };
@@ -52,9 +52,9 @@ pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
     elections::stand(inner).await;
 }
 
-/// True if `theirs`, the last log entry of another node, shows that this node's store was rolled back: this node wrote
-/// the entry as leader and lacks it, or is the only voter and does not know the leader that wrote it. `alone` is this
-/// node's present vote if it is the only voter. A leader stores an entry before it sends it.
+/// True if `theirs`, the last log entry of another node, shows that this node's database was rolled back: this node
+/// wrote the entry as leader and lacks it, or is the only voter and does not know the leader that wrote it. `alone` is
+/// this node's present vote if it is the only voter. A leader stores an entry before it sends it.
 fn has_forgotten(me: NodeId, remembers: Remembers, alone: Option<Vote>, theirs: LogId) -> bool {
     let author = theirs.leader_id;
     // Ignore an entry from a leadership older than this node's stored vote: a later leader may have truncated that
@@ -85,10 +85,14 @@ pub(super) fn replaced_elsewhere(state: &ClusterState, command: &Command) -> Opt
 
 impl Inner {
     /// Probes the sender's node for a second live process. Returns the registered incarnation if it differs from the
-    /// sender and still answers. If the sender is this node, any other incarnation of its store counts.
+    /// sender and still answers. If the sender is this node, any other incarnation of its database counts.
     pub(super) async fn living_run(&self, sender: &Sender) -> Option<Incarnation> {
-        let known =
-            self.current().nodes.get(&sender.node).filter(|node| node.store == sender.store).cloned()?;
+        let known = self
+            .current()
+            .nodes
+            .get(&sender.node)
+            .filter(|node| node.database == sender.database)
+            .cloned()?;
         let registered = known.incarnation.filter(|run| *run != sender.incarnation)?;
         let silent = lock(&self.silent).get(&sender.node).copied();
         let was_asked =
@@ -97,12 +101,12 @@ impl Inner {
             return None;
         }
         let found = self.peers.identify(sender.node, ALIVE_TIMEOUT).await.ok();
-        // Look for a second process with the sender's store id. Normally only the incarnation in the cluster state
-        // counts. When this node checks itself, any other incarnation counts: this store may be a copy, and the
+        // Look for a second process with the sender's database id. Normally only the incarnation in the cluster state
+        // counts. When this node checks itself, any other incarnation counts: this database may be a copy, and the
         // original node may have restarted since the copy was taken.
         let is_twin = |found: &Sender| {
             let is_asker = sender.node == self.me;
-            found.store == sender.store
+            found.database == sender.database
                 && found.incarnation != sender.incarnation
                 && (found.incarnation == registered || is_asker)
         };

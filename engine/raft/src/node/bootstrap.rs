@@ -79,7 +79,10 @@ async fn reach(inner: &Inner) -> Result<BTreeMap<u64, RaftNode>, Missing> {
     let mut members = BTreeMap::new();
     for founder in &inner.options.founders {
         let sender = if founder.id == inner.me { inner.peers.me() } else { inner.find(founder.id).await? };
-        members.insert(founder.id.0, RaftNode { store: sender.store, addr: founder.addrs.control.clone() });
+        members.insert(
+            founder.id.0,
+            RaftNode { database: sender.database, addr: founder.addrs.control.clone() },
+        );
     }
     Ok(members)
 }
@@ -87,8 +90,8 @@ async fn reach(inner: &Inner) -> Result<BTreeMap<u64, RaftNode>, Missing> {
 async fn initialise(inner: &Inner, members: BTreeMap<u64, RaftNode>) -> io::Result<()> {
     if inner.peers.me().cluster.is_none() {
         let cluster = ClusterId(inner.env.random().map_err(io::Error::other)?);
-        let Some(store) = inner.store() else { return Err(io::Error::other("the node is stopping")) };
-        store.run(move |db| db.adopt_cluster(cluster)).await.map_err(io::Error::other)?;
+        let Some(database) = inner.database() else { return Err(io::Error::other("the node is stopping")) };
+        database.run(move |db| db.adopt_cluster(cluster)).await.map_err(io::Error::other)?;
         inner.peers.set_cluster(cluster);
     }
     inner.raft.initialize(members).await.map_err(io::Error::other)
@@ -150,7 +153,7 @@ impl Inner {
                 name: founder.name.clone(),
                 kind: founder.kind,
                 addrs: founder.addrs.at_level(state.level),
-                store: node.store,
+                database: node.database,
                 incarnation: None,
                 os_boot: 0,
             })

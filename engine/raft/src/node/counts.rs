@@ -12,7 +12,7 @@ use super::Control;
 pub struct Counts {
     /// The Raft term: each election adds one, whether or not a candidate wins it.
     pub term: u64,
-    /// A histogram of the store's flush times since the node started, with one sample per write transaction.
+    /// A histogram of the database's flush times since the node started, with one sample per write transaction.
     pub flushes: Durations,
     /// Per volume, the unplanned changes of primary that made this incarnation the primary.
     pub failovers: BTreeMap<VolumeId, u64>,
@@ -24,8 +24,8 @@ impl Control {
     pub fn counts(&self) -> Counts {
         let inner = self.inner();
         let term = inner.raft.metrics().borrow().current_term;
-        let Some(store) = inner.store() else { return Counts { term, ..Counts::default() } };
+        let Some(database) = inner.database() else { return Counts { term, ..Counts::default() } };
         let me = Member { node: inner.me, incarnation: inner.incarnation };
-        Counts { term, flushes: store.flush_times(), failovers: store.failovers().to(me) }
+        Counts { term, flushes: database.flush_times(), failovers: database.failovers().to(me) }
     }
 }

@@ -25,9 +25,9 @@ const FLUSHES: u32 = 8;
 const ROUNDS_SHORT: u32 = 2;
 /// Maximum number of times that the election timeout doubles after `ROUNDS_SHORT`.
 const DOUBLED_MAX: u32 = 4;
-/// A leader whose store is busy with one job for longer than this stops confirming its leadership, because it cannot
+/// A leader whose database is busy with one job for longer than this stops confirming its leadership, because it cannot
 /// commit anything.
-pub(super) const STORE_STALL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const DATABASE_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// After its own process was stalled, a node waits this many heartbeat intervals before it stands for election, so that
 /// the leader can reach it again.
 const HEARTBEATS_TO_RETURN: u32 = 4;
@@ -166,10 +166,12 @@ pub(super) async fn stand(inner: Arc<Inner>) {
     loop {
         let stored = Arc::clone(&inner.raft.metrics().borrow().membership_config);
         let voters: Vec<u64> = stored.voter_ids().collect();
-        // A node that has rejoined may find its old store as a voter in the log. That does not make the new store a
-        // voter [R13].
-        let is_named =
-            stored.membership().get_node(&inner.me.0).is_some_and(|n| n.store == inner.peers.me().store);
+        // A node that has rejoined may find its old database as a voter in the log. That does not make the new database
+        // a voter [R13].
+        let is_named = stored
+            .membership()
+            .get_node(&inner.me.0)
+            .is_some_and(|n| n.database == inner.peers.me().database);
         let leader = leads();
         if leader {
             inner.signs.leader();

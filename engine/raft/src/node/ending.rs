@@ -4,7 +4,7 @@
 use std::io;
 
 use blkrepl_cluster::level::Level;
-use blkrepl_cluster::state::{NodeRecord, StoreId};
+use blkrepl_cluster::state::{DatabaseId, NodeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
@@ -28,7 +28,8 @@ pub struct EndNotice {
 pub struct NoticeReceiver {
     /// The node.
     pub node: NodeId,
-    store: StoreId,
+    #[serde(rename = "store")]
+    database: DatabaseId,
     /// Its control addresses.
     pub addrs: Vec<String>,
 }
@@ -40,7 +41,8 @@ impl EndNotice {
     /// # Errors
     /// The connection fails, or the receiver refuses the notice.
     pub async fn deliver(&self, to: &NoticeReceiver, mut stream: &mut dyn Stream) -> io::Result<()> {
-        let request = RpcRequest { from: self.from, to: Some((to.node, to.store)), body: RequestBody::Ended };
+        let request =
+            RpcRequest { from: self.from, to: Some((to.node, to.database)), body: RequestBody::Ended };
         rpc::write_frame(&mut stream, &request).await?;
         let reply = rpc::read_frame::<RpcReply>(&mut stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         match reply.map_err(io::Error::other)?.body {
@@ -67,7 +69,7 @@ impl Control {
         let receiver = |known: &NodeRecord| {
             let mut addrs = inner.peers.addrs(known.id);
             addrs.extend(known.addrs.other(&known.addrs.control));
-            NoticeReceiver { node: known.id, store: known.store, addrs }
+            NoticeReceiver { node: known.id, database: known.database, addrs }
         };
         let receivers: Vec<_> =
             state.nodes.values().filter(|known| known.id != inner.me).map(receiver).collect();

@@ -20,6 +20,7 @@ use super::elections::Signs;
 use super::leader_state::LeaderState;
 use super::reports::OwnReports;
 use super::{AdminHandler, ControlOptions, LeaderView};
+use crate::database::{Closed, DatabaseHandle, LogStorage, OpenDatabase, StateMachine};
 use crate::environment::Environment;
 use crate::error::{CallError, ControlError, SubmitError};
 use crate::lock;
@@ -27,7 +28,6 @@ use crate::network::Peers;
 use crate::pieces::Pieces;
 use crate::rpc::{ADMIN_BYTES_MAX, Attempt, HEALTH_TEXT_MAX, ReplyBody, RequestBody, Sender, only_votes};
 use crate::runtime::{Instant, TaskSet, sleep, timeout_at};
-use crate::store::{Closed, LogStore, OpenStore, StateMachine, StoreHandle};
 use crate::type_config::{Raft, Vote};
 
 /// Timeouts for commands allow for this many consecutive flushes: the flushes needed to commit and apply a command,
@@ -50,7 +50,7 @@ pub(super) struct Inner {
     pub(super) me: NodeId,
     pub(super) incarnation: Incarnation,
     pub(super) options: ControlOptions,
-    /// The store was created to join an existing cluster.
+    /// The database was created to join an existing cluster.
     pub(super) joins: bool,
     pub(super) env: Arc<dyn Environment>,
     pub(super) raft: Raft,
@@ -74,7 +74,7 @@ pub(super) struct Inner {
     /// For each node: the new incarnation for which a probe found that the previous incarnation is gone, and the time
     /// of that probe.
     pub(super) silent: Mutex<BTreeMap<NodeId, (Incarnation, Instant)>>,
-    store: Mutex<Option<StoreHandle>>,
+    database: Mutex<Option<DatabaseHandle>>,
     closed: Closed,
     admin: Mutex<Option<AdminHandler>>,
     requests: AtomicU64,
@@ -147,22 +147,23 @@ fn raft_config(o: &ControlOptions) -> Result<Config, ControlError> {
 impl Inner {
     pub(super) async fn start(
         options: ControlOptions,
-        opened: OpenStore,
+        opened: OpenDatabase,
         env: Arc<dyn Environment>,
     ) -> Result<Arc<Self>, ControlError> {
         let config = raft_config(&options)?;
         let me = options.me;
         let incarnation = opened.incarnation;
-        let sender = Sender { cluster: opened.cluster, node: me, store: opened.identity.store, incarnation };
-        let (store, closed) = StoreHandle::start(env.as_ref(), opened.db)
+        let sender =
+            Sender { cluster: opened.cluster, node: me, database: opened.identity.database, incarnation };
+        let (database, closed) = DatabaseHandle::start(env.as_ref(), opened.db)
             .map_err(ControlError::io("cannot start the thread of the cluster state"))?;
-        let followed = store.vote().is_committed();
-        let (machine, state) = StateMachine::load(Arc::clone(&env), store.clone()).await.map_err(
+        let followed = database.vote().is_committed();
+        let (machine, state) = StateMachine::load(Arc::clone(&env), database.clone()).await.map_err(
             ControlError::io(format!("cannot read the cluster state in {}", options.dir.display())),
         )?;
         let contacts = options.founders.iter().map(|f| (f.id, f.addrs.control.clone())).collect();
         let peers = Peers::new(Arc::clone(&env), sender, contacts, state.clone());
-        let log = LogStore { store: store.clone(), state: state.clone() };
+        let log = LogStorage { database: database.clone(), state: state.clone() };
         let raft = Raft::new(me.0, Arc::new(config), peers.clone(), log, machine)
             .await
             .map_err(|e| ControlError::Raft(e.to_string()))?;
@@ -188,7 +189,7 @@ impl Inner {
             renew_now: Notify::new(),
             signs: Signs::new(followed),
             silent: Mutex::default(),
-            store: Mutex::new(Some(store)),
+            database: Mutex::new(Some(database)),
             closed,
             admin: Mutex::default(),
             requests: AtomicU64::new(1),
@@ -225,31 +226,31 @@ impl Inner {
         tasks.shutdown().await;
     }
 
-    /// Drops this node's handle of the store. The result tells when the store has closed.
-    pub(super) fn close_store(&self) -> Closed {
-        lock(&self.store).take();
+    /// Drops this node's handle of the database. The result tells when the database has closed.
+    pub(super) fn close_database(&self) -> Closed {
+        lock(&self.database).take();
         self.closed.clone()
     }
 
-    /// A handle of the store; `None` while the node is stopping.
-    pub(super) fn store(&self) -> Option<StoreHandle> {
-        lock(&self.store).clone()
+    /// A handle of the database; `None` while the node is stopping.
+    pub(super) fn database(&self) -> Option<DatabaseHandle> {
+        lock(&self.database).clone()
     }
 
-    /// For how long the store's present job has been running.
+    /// For how long the database's present job has been running.
     pub(super) fn busy(&self) -> Duration {
-        self.store().map_or(Duration::ZERO, |store| store.busy())
+        self.database().map_or(Duration::ZERO, |database| database.busy())
     }
 
-    /// The median time of the store's recent flushes.
+    /// The median time of the database's recent flushes.
     pub(super) fn flush_time(&self) -> Duration {
-        self.store().map_or(Duration::ZERO, |store| store.flush_time())
+        self.database().map_or(Duration::ZERO, |database| database.flush_time())
     }
 
     /// True if this node has given no higher vote than `vote`, so it still accepts that leader. Does not wait for the
     /// disk.
     pub(super) fn follows(&self, vote: &Vote) -> bool {
-        self.store().is_some_and(|store| *vote >= store.vote())
+        self.database().is_some_and(|database| *vote >= database.vote())
     }
 
     /// Records a message from a leader, unless this node has given a higher vote.
@@ -273,12 +274,12 @@ impl Inner {
         });
     }
 
-    /// Fails the node because its store was rolled back or copied: the cluster knows an incarnation, vote or log entry
-    /// of this node that the store lacks. Records that in the store for all later starts: otherwise the growing boot
-    /// counter would get the store accepted again, although it has forgotten votes [R13].
+    /// Fails the node because its database was rolled back or copied: the cluster knows an incarnation, vote or log
+    /// entry of this node that the database lacks. Records that in the database for all later starts: otherwise the
+    /// growing boot counter would get the database accepted again, although it has forgotten votes [R13].
     pub(super) async fn give_up(&self, newest: Incarnation) {
-        if let Some(store) = self.store()
-            && let Err(e) = store.run(move |db| db.set_outdated(newest)).await
+        if let Some(database) = self.database()
+            && let Err(e) = database.run(move |db| db.set_outdated(newest)).await
         {
             tracing::error!(node = self.me.0, %e, "cannot record that the cluster state was rolled back");
         }

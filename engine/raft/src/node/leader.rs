@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::arrival::replaced_elsewhere;
 use super::batches::{NOT_STORED, Unknown};
-use super::elections::STORE_STALL_TIMEOUT;
+use super::elections::DATABASE_STALL_TIMEOUT;
 use super::inner::{FLUSHES_OF_A_COMMAND, Inner};
 use super::leader_state::LeaderState;
 use crate::lock;
@@ -187,7 +187,7 @@ impl Inner {
         let Some(leadership) = leadership else {
             return Err(NotLeading("another node leads, or none".into()));
         };
-        let committed = found.max(LogIndex(self.store().map_or(0, |store| store.committed())));
+        let committed = found.max(LogIndex(self.database().map_or(0, |database| database.committed())));
         if !self.ask_voters(leadership, CONFIRM_TIMEOUT).await {
             return Err(NotLeading("no quorum answered".into()));
         }
@@ -199,7 +199,7 @@ impl Inner {
 
     /// Asks all voters whether they still follow this node. True once a quorum of them does.
     async fn ask_voters(&self, leadership: Leadership, limit: Duration) -> bool {
-        if self.busy() > STORE_STALL_TIMEOUT {
+        if self.busy() > DATABASE_STALL_TIMEOUT {
             return false;
         }
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();

@@ -32,7 +32,7 @@ use std::time::Duration;
 use blkrepl_cluster::command::{Applied, ClusterOp, RequestId};
 use blkrepl_cluster::failover::Reports;
 use blkrepl_cluster::lease::{LeaseSnapshot, LeaseView};
-use blkrepl_cluster::state::{ClusterState, NodeAddrs, NodeKind, StoreId};
+use blkrepl_cluster::state::{ClusterState, DatabaseId, NodeAddrs, NodeKind};
 use blkrepl_core::types::{
     Health, Incarnation, Nanos, NodeId, Proposal, ProposalOutcome, ReplicaReport, VolumeId,
 };
@@ -42,7 +42,7 @@ use crate::environment::{BoxFuture, Environment, System};
 use crate::error::{CallError, ControlError, SubmitError};
 use crate::network::Delivery;
 use crate::rpc::{ADMIN_BYTES_MAX, ReplyBody, RequestBody};
-use crate::{runtime, store};
+use crate::{database, runtime};
 pub use bootstrap::Missing;
 pub use counts::Counts;
 pub use ending::{EndNotice, NoticeReceiver};
@@ -50,7 +50,7 @@ use inner::Inner;
 
 /// The default timeout of an admin call to another node. `call_within` can only lengthen it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long `shutdown` waits for the store to close.
+/// How long `shutdown` waits for the database to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that this node's config names.
@@ -69,7 +69,7 @@ pub struct Founder {
 /// The settings of a node's control plane.
 #[derive(Clone, Debug)]
 pub struct ControlOptions {
-    /// Directory of the store (`control.redb`, `boot`).
+    /// Directory of the database (`control.redb`, `boot`).
     pub dir: PathBuf,
     /// This node.
     pub me: NodeId,
@@ -127,11 +127,11 @@ pub struct LeaderView {
     pub reports: Reports,
 }
 
-/// Creates the store of a new node with a random store id. Starting a node never creates a store [R13].
+/// Creates the database of a new node with a random database id. Starting a node never creates a database [R13].
 ///
 /// # Errors
-/// [`ControlError::Exists`] if the directory holds a store; I/O errors.
-pub fn init(dir: &Path, me: NodeId) -> Result<StoreId, ControlError> {
+/// [`ControlError::Exists`] if the directory holds a database; I/O errors.
+pub fn init(dir: &Path, me: NodeId) -> Result<DatabaseId, ControlError> {
     init_in(&System::new(boot_time), dir, me)
 }
 
@@ -139,15 +139,15 @@ pub fn init(dir: &Path, me: NodeId) -> Result<StoreId, ControlError> {
 ///
 /// # Errors
 /// As [`init`].
-pub fn init_in(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<StoreId, ControlError> {
-    store::create(env, dir, me, None)
+pub fn init_in(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<DatabaseId, ControlError> {
+    database::create(env, dir, me, None)
 }
 
-/// Opens the node's store and starts the node. Returns once it listens; whether there is a leader shows in
+/// Opens the node's database and starts the node. Returns once it listens; whether there is a leader shows in
 /// [`Control::leader`]. `now` is CLOCK_BOOTTIME.
 ///
 /// # Errors
-/// The store is missing, in use or refused [R13]; the address is taken; the options contradict themselves.
+/// The database is missing, in use or refused [R13]; the address is taken; the options contradict themselves.
 pub async fn start(options: ControlOptions, now: fn() -> Nanos) -> Result<Control, ControlError> {
     start_in(options, Arc::new(System::new(now))).await
 }
@@ -165,7 +165,7 @@ pub fn start_in(
 
 async fn open_and_run(options: ControlOptions, env: Arc<dyn Environment>) -> Result<Control, ControlError> {
     inner::check_options(&options)?;
-    let opened = store::open(env.as_ref(), &options.dir, options.me)?;
+    let opened = database::open(env.as_ref(), &options.dir, options.me)?;
     let listener = env
         .listen(options.listen)
         .await
@@ -237,8 +237,8 @@ impl Control {
         *self.inner().leader.borrow()
     }
 
-    /// A watch that gets the reason when this node cannot go on: its store failed, or the cluster refuses it [R13]. The
-    /// process should then tell the operator and exit.
+    /// A watch that gets the reason when this node cannot go on: its database failed, or the cluster refuses it [R13].
+    /// The process should then tell the operator and exit.
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<Option<String>> {
         self.inner().failed.subscribe()
@@ -275,7 +275,7 @@ impl Control {
         Box::pin(self.inner().missing())
     }
 
-    /// The median time of the control store's recent flushes; zero before the first flush.
+    /// The median time of the Raft database's recent flushes; zero before the first flush.
     #[must_use]
     pub fn flush_time(&self) -> Duration {
         self.inner().flush_time()
@@ -387,16 +387,16 @@ impl Control {
         }
     }
 
-    /// Stops the node and closes its store. The other nodes are not notified: to them it looks like a crash, which the
-    /// design tolerates.
+    /// Stops the node and closes its database. The other nodes are not notified: to them it looks like a crash, which
+    /// the design tolerates.
     pub async fn shutdown(&self) {
         let inner = self.inner();
         inner.stop_tasks().await;
         // An error means that Raft's task panicked or was cancelled, so it is stopped as well.
         let _ = inner.raft.shutdown().await;
-        let mut closed = inner.close_store();
-        // Raft's last tasks may hold the store a moment longer. Ignore a timeout: if the store stays open, the next
-        // start reports that.
+        let mut closed = inner.close_database();
+        // Raft's last tasks may hold the database a moment longer. Ignore a timeout: if the database stays open, the
+        // next start reports that.
         let _ = runtime::timeout(CLOSE_TIMEOUT, closed.wait_for(|closed| *closed)).await;
     }
 }

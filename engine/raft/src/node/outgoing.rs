@@ -21,12 +21,12 @@ impl Inner {
     /// If the candidate only lacks the end of a membership change that takes away this node's vote, it is this node's
     /// last log id [R31].
     pub(super) async fn credited_entry(&self, candidate: Option<LogId>) -> Option<LogId> {
-        let Some((theirs, store)) = candidate.zip(self.store()) else { return candidate };
+        let Some((theirs, database)) = candidate.zip(self.database()) else { return candidate };
         if self.voters().contains(&self.me) {
             return candidate;
         }
-        // Ignore a read error: a failing store also stops Raft, and the candidate then gets that error.
-        let read = store.run(move |db| Ok((db.purged()?, db.entries(theirs.index..)?)));
+        // Ignore a read error: a failing database also stops Raft, and the candidate then gets that error.
+        let read = database.run(move |db| Ok((db.purged()?, db.entries(theirs.index..)?)));
         let (purged, tail) = read.await.unwrap_or_default();
         match tail.last() {
             Some(last) if lacks_only_the_departure(self.me, theirs, purged, &tail) => Some(last.log_id),

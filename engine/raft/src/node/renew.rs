@@ -30,9 +30,9 @@ pub(super) async fn renew(inner: Arc<Inner>) {
         let pause = if state.retired.contains(&inner.me) {
             inner.fail(removed(inner.me));
             return;
-        } else if state.nodes.get(&inner.me).is_none_or(|known| known.store != inner.peers.me().store) {
-            // The state does not have this node's store yet: the cluster's founding, or this node's join or rejoin, is
-            // not applied.
+        } else if state.nodes.get(&inner.me).is_none_or(|known| known.database != inner.peers.me().database) {
+            // The state does not have this node's database yet: the cluster's founding, or this node's join or rejoin,
+            // is not applied.
             RETRY_INTERVAL
         } else if let Some(newest) = newer_run(&state, &inner.peers.me()) {
             inner.give_up(newest).await;
@@ -85,7 +85,7 @@ fn answer_timeout(renew: Duration, lease: Duration) -> Duration {
     renew.max(CONFIRM_TIMEOUT.min(lease / 4))
 }
 
-/// Waits until another node reports a newer incarnation of this store, then fails this node [R13].
+/// Waits until another node reports a newer incarnation of this database, then fails this node [R13].
 pub(super) async fn watch_outdated(inner: Arc<Inner>) {
     let mut outdated = inner.peers.outdated();
     let me = Member { node: inner.me, incarnation: inner.incarnation };

@@ -16,11 +16,11 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::arrival::contradicts;
 use super::inner::Inner;
+use crate::database::decode_snapshot;
 use crate::environment::{ControlListener, IncomingConnection};
 use crate::lock;
 use crate::rpc::{self, Receiver, ReplyBody, RequestBody, RpcReply, RpcRequest};
 use crate::runtime::{AbortHandle, Instant, TaskSet, sleep, timeout};
-use crate::store::decode_snapshot;
 use crate::type_config::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum number of connections that are served at once. At this limit, `make_room` closes an idle connection for each
@@ -169,8 +169,10 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
         Ok(None) => {}
         Ok(Some(cluster)) => {
             // Store the cluster id durably before this node votes, so that it never votes in two clusters [R13].
-            let Some(store) = inner.store() else { return ReplyBody::Failed("the node is stopping".into()) };
-            if let Err(e) = store.run(move |db| db.adopt_cluster(cluster)).await {
+            let Some(database) = inner.database() else {
+                return ReplyBody::Failed("the node is stopping".into());
+            };
+            if let Err(e) = database.run(move |db| db.adopt_cluster(cluster)).await {
                 return ReplyBody::Failed(e.to_string());
             }
             inner.peers.set_cluster(cluster);
@@ -213,8 +215,8 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
         RequestBody::Vote(rpc) => inner.vote(rpc).await,
         RequestBody::Snapshot { vote, meta, data } => install(inner, vote, meta, data).await,
         // A deposed leader learns the higher vote, and does not disturb the pieces of its successor.
-        RequestBody::SnapshotPiece { vote, .. } if !inner.follows(&vote) => match inner.store() {
-            Some(store) => ReplyBody::Snapshot(store.vote()),
+        RequestBody::SnapshotPiece { vote, .. } if !inner.follows(&vote) => match inner.database() {
+            Some(database) => ReplyBody::Snapshot(database.vote()),
             None => ReplyBody::Failed("the node is stopping".into()),
         },
         RequestBody::SnapshotPiece { vote, meta, offset, is_last, data } => {
@@ -248,15 +250,15 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
 
 async fn install(inner: &Inner, vote: Vote, meta: SnapshotMeta, data: Vec<u8>) -> ReplyBody {
     inner.hear(&vote);
-    let Some(store) = inner.store() else { return ReplyBody::Failed("the node is stopping".into()) };
+    let Some(database) = inner.database() else { return ReplyBody::Failed("the node is stopping".into()) };
     // Check the snapshot before openraft gets it, because openraft would stop on an invalid snapshot. A large one takes
     // too long for this thread.
-    let data = match store.run(move |_| Ok(decode_snapshot(&data).map(|_| data))).await {
+    let data = match database.run(move |_| Ok(decode_snapshot(&data).map(|_| data))).await {
         Ok(Ok(data)) => data,
         Ok(Err(e)) => return ReplyBody::Refused(format!("the snapshot is not usable: {e}")),
         Err(e) => return ReplyBody::Failed(e.to_string()),
     };
-    drop(store);
+    drop(database);
     let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(data)) };
     match inner.raft.install_full_snapshot(vote, snapshot).await {
         Ok(response) => ReplyBody::Snapshot(response.vote),
@@ -264,7 +266,7 @@ async fn install(inner: &Inner, vote: Vote, meta: SnapshotMeta, data: Vec<u8>) -
     }
 }
 
-/// Detects that the sender's store was rolled back or copied although its boot counter looks valid. Returns the
+/// Detects that the sender's database was rolled back or copied although its boot counter looks valid. Returns the
 /// incarnation to name in the `Outdated` reply.
 async fn disproves(inner: &Inner, request: &RpcRequest) -> Option<Incarnation> {
     let applied = inner.raft.metrics().borrow().last_applied;

@@ -1,4 +1,4 @@
-//! Tests of complete nodes over loopback TCP: founding, failover, restart, and refusal of lost and foreign stores.
+//! Tests of complete nodes over loopback TCP: founding, failover, restart, and refusal of lost and foreign databases.
 
 mod copies;
 mod ending;
@@ -370,9 +370,9 @@ async fn r13_a_node_that_lost_its_disk_is_refused_and_added_under_a_new_id() {
     g.kill(3).await;
     // Nodes 1 and 2 still form a quorum, and replace node 3 by node 4.
     g.node(1).submit(ClusterOp::RemoveNode { node: NodeId(3) }).await.unwrap();
-    let store = init(g.dirs[3].path(), NodeId(4)).unwrap();
+    let database = init(g.dirs[3].path(), NodeId(4)).unwrap();
     let Founder { id, name, kind, addrs } = g.founder(4);
-    let record = NodeRecord { id, name, kind, addrs, store, incarnation: None, os_boot: 0 };
+    let record = NodeRecord { id, name, kind, addrs, database, incarnation: None, os_boot: 0 };
     g.node(2).submit(ClusterOp::AddNode(record)).await.unwrap();
     g.start(4).await;
     let run = g.node(4).incarnation();
@@ -402,7 +402,7 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
         .await
         .unwrap();
     let cluster = g.node(asked).cluster_state().borrow().cluster.unwrap();
-    let store = init_joining(g.dirs[3].path(), NodeId(4), cluster, 0).unwrap();
+    let database = init_joining(g.dirs[3].path(), NodeId(4), cluster, 0).unwrap();
     // Node 4 waits to be admitted, and founds no cluster although its config names no other node.
     let mut options = g.options(4);
     options.founders = vec![g.founder(4)];
@@ -411,7 +411,7 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     assert_eq!(g.node(4).cluster_state().borrow().cluster, None);
     let addrs = g.founder(4).addrs;
     g.node(asked)
-        .submit(ClusterOp::Admit { node: NodeId(4), key, store, addrs, public_key: None })
+        .submit(ClusterOp::Admit { node: NodeId(4), key, database, addrs, public_key: None })
         .await
         .unwrap();
     let run = g.node(4).incarnation();
@@ -436,8 +436,8 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     g.node(4).submit(ClusterOp::SetLease { lease }).await.unwrap();
 }
 
-/// The refusal must be permanent. Otherwise, after a few more starts, the restored store's boot counter would pass the
-/// registered one, and the store would be accepted.
+/// The refusal must be permanent. Otherwise, after a few more starts, the restored database's boot counter would pass
+/// the registered one, and the database would be accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_a_directory_that_was_restored_whole_is_refused_for_good() {
     let mut g = Group::new().await;
@@ -594,12 +594,12 @@ async fn r17_r19_a_forced_recovery_makes_a_new_cluster_that_refuses_the_old_vote
     }
     assert_eq!(g.node(1).cluster_state().borrow().nodes.len(), 1);
 
-    // Added again, with a new store, node 2 takes part.
+    // Added again, with a new database, node 2 takes part.
     g.kill(2).await;
     g.dirs[1] = tempfile::tempdir().unwrap();
-    let store = init(g.dirs[1].path(), NodeId(2)).unwrap();
+    let database = init(g.dirs[1].path(), NodeId(2)).unwrap();
     let Founder { id, name, kind, addrs } = g.founder(2);
-    let record = NodeRecord { id, name, kind, addrs, store, incarnation: None, os_boot: 0 };
+    let record = NodeRecord { id, name, kind, addrs, database, incarnation: None, os_boot: 0 };
     g.node(1).submit(ClusterOp::AddNode(record)).await.unwrap();
     g.start(2).await;
     let run = g.node(2).incarnation();

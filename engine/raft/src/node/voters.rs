@@ -107,15 +107,15 @@ fn next_change(
         return Some(ChangeMembers::ReplaceAllVoters(target.clone()));
     }
     if let Some(new) = state.nodes.values().find(|node| membership.get_node(&node.id.0).is_none()) {
-        let node = RaftNode { store: new.store, addr: new.addrs.control.clone() };
+        let node = RaftNode { database: new.database, addr: new.addrs.control.clone() };
         return Some(ChangeMembers::AddNodes([(new.id.0, node)].into()));
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    // A node that has rejoined leaves the group with its old store, and enters the group again with its new store
+    // A node that has rejoined leaves the group with its old database, and enters the group again with its new database
     // [R13].
     let is_stale = |id: &u64| {
-        let stores = state.nodes.get(&NodeId(*id)).zip(membership.get_node(id));
-        stores.is_none_or(|(node, member)| node.store != member.store)
+        let databases = state.nodes.get(&NodeId(*id)).zip(membership.get_node(id));
+        databases.is_none_or(|(node, member)| node.database != member.database)
     };
     if let Some(wanted) = wanted_voters(state, &voters, is_stale, seen).filter(|wanted| *wanted != voters) {
         return Some(ChangeMembers::ReplaceAllVoters(wanted));

@@ -155,10 +155,10 @@ table! {
         "scenarios_rules::r12_at_a_removal_every_member_marks_its_intent_regions",
         "scenarios_rules::r12_who_knows_a_newer_config_than_the_sender_marks_by_it"];
     R13: Control, [
-        "raft::rpc::tests::r13_another_store_or_an_older_run_under_a_known_id_is_refused",
+        "raft::rpc::tests::r13_another_database_or_an_older_run_under_a_known_id_is_refused",
         "raft::rpc::tests::r13_a_removed_node_is_refused_and_one_not_known_yet_is_not",
-        "raft::store::tests::r13_a_store_that_was_rolled_back_damaged_or_mixed_up_is_refused",
-        "raft::store::tests::r13_a_store_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledged"];
+        "raft::database::tests::r13_a_database_that_was_rolled_back_damaged_or_mixed_up_is_refused",
+        "raft::database::tests::r13_a_database_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledged"];
     R14: Seeds(Aim::ANY), [
         "scenarios_rules::r14_what_was_sent_to_two_and_committed_by_one_is_flushed_first",
         "scenarios_rules::r14_while_a_removal_is_undecided_an_acknowledged_write_is_stable"];
@@ -346,7 +346,7 @@ table! {
         "core::meta::bitmap_disk::tests::a_damaged_page_reads_all_set_and_its_neighbours_do_not",
         "scenarios_faults::damaged_bitmap_pages_make_a_resync_longer_never_shorter"];
     ReuseIncarnation: Seeds(Aim::at(&[K::PowerLoss])), [
-        "raft::store::tests::r13_a_store_is_never_created_by_opening_nor_over_another"];
+        "raft::database::tests::r13_a_database_is_never_created_by_opening_nor_over_another"];
     FenceByTerm: Seeds(Aim::ANY), [
         "cluster::apply::tests::every_change_of_primary_begins_a_reign_whatever_the_raft_term"];
     FailBack: Seeds(Aim::ANY), [
@@ -384,7 +384,7 @@ table! {
     ForgetfulLeaderFollowed: Test("a cluster with one voter, in lockstep/restored.rs"), [
         "raft::node::arrival::tests::r13_no_leader_has_a_later_entry_in_the_place_of_an_applied_one"];
     PurgeUnsaved: Test("a crash between two writes of the store, while a snapshot is installed"), [
-        "raft::store::tests::r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored"];
+        "raft::database::tests::r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored"];
     ChangesOnAnyReports: Test("a renewal that a later one overtakes"), [
         "raft::node::reports::tests::r1_no_lease_rests_on_changes_to_reports_that_the_leader_lacks"];
     ForeignWriteForgotten: Test("the metadata file, which the simulator has not"), [

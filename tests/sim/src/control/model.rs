@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::{
-    Applied, ClusterOp, ClusterState, Command, Leadership, LeaseSnapshot, Level, NodeAddrs, NodeKind,
-    NodeLease, NodeRecord, RequestId, StoreId, VolumeReport, apply, apply_under,
+    Applied, ClusterOp, ClusterState, Command, DatabaseId, Leadership, LeaseSnapshot, Level, NodeAddrs,
+    NodeKind, NodeLease, NodeRecord, RequestId, VolumeReport, apply, apply_under,
 };
 use blkrepl_core::types::{
     ClusterId, Health, Incarnation, LogIndex, Member, NodeId, Proposal, ReplicaReport, VolumeId,
@@ -150,7 +150,7 @@ impl Model {
                 nbd: addr("n", id),
                 second: String::new(),
             },
-            store: StoreId(u128::from(id)),
+            database: DatabaseId(u128::from(id)),
             incarnation: None,
             os_boot: 0,
         };

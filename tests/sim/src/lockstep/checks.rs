@@ -6,7 +6,7 @@
 //! - one epoch differs from the one before by a change that one command may make [R9];
 //! - of all nodes at most one serves a volume, until the last lease is over for certain [R1];
 //! - the feature level never falls;
-//! - a node whose store was replaced or rolled back takes part in nothing [R13].
+//! - a node whose database was replaced or rolled back takes part in nothing [R13].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,7 +109,7 @@ fn compare(old: &ClusterState, new: &ClusterState) -> Result<Vec<&'static str>, 
             continue;
         };
         let may_have_rejoined = old.invitations.contains_key(id) || new.applied.0 > old.applied.0 + 1;
-        if later.store != node.store && !may_have_rejoined {
+        if later.database != node.database && !may_have_rejoined {
             return broken("R13", format!("{at}: {id} has another store"));
         }
         let boots = (node.incarnation.map(|i| i.boot), later.incarnation.map(|i| i.boot));

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blkrepl_cluster::{ClusterState, LeaseSnapshot, NodeAddrs, NodeKind, StoreId};
+use blkrepl_cluster::{ClusterState, DatabaseId, LeaseSnapshot, NodeAddrs, NodeKind};
 use blkrepl_core::types::{ClusterId, Nanos, NodeId};
 use blkrepl_raft::join::init_joining_in;
 use blkrepl_raft::{Control, ControlError, ControlOptions, Founder, init_in, recover_force_in, start_in};
@@ -59,7 +59,7 @@ pub(crate) struct Machine {
     pub(crate) slow_disk: u64,
     /// How long each flush of the disk takes.
     pub(crate) flush: Time,
-    pub(crate) store: StoreId,
+    pub(crate) database: DatabaseId,
     /// The random part of the next incarnation, if the caller has chosen it.
     pub(crate) nonce: Option<u64>,
 }
@@ -119,16 +119,16 @@ impl Cluster {
             paused: false,
             slow_disk: 0,
             flush: 0,
-            store: StoreId::default(),
+            database: DatabaseId::default(),
             nonce: None,
         };
         let env = self.env(&machine);
-        machine.store = init_in(&env, Path::new("/sim"), NodeId(id)).expect("a new disk takes a store");
+        machine.database = init_in(&env, Path::new("/sim"), NodeId(id)).expect("a new disk takes a store");
         machine.disk.drop_process();
         self.machines.insert(id, machine);
     }
 
-    /// Adds a machine whose store was made to join a cluster, after so many starts of the node's earlier stores.
+    /// Adds a machine whose database was made to join a cluster, after so many starts of the node's earlier databases.
     pub(crate) fn add_joining(&mut self, id: u64, clock: Clock, cluster: ClusterId, starts: u64) {
         let disk = Disk::default();
         let mut machine = Machine {
@@ -140,18 +140,18 @@ impl Cluster {
             paused: false,
             slow_disk: 0,
             flush: 0,
-            store: StoreId::default(),
+            database: DatabaseId::default(),
             nonce: None,
         };
         let env = self.env(&machine);
         let made = init_joining_in(&env, Path::new("/sim"), NodeId(id), cluster, starts);
-        machine.store = made.expect("a new disk takes a store");
+        machine.database = made.expect("a new disk takes a store");
         machine.disk.drop_process();
         self.machines.insert(id, machine);
     }
 
     /// Adds a machine with a disk that was taken elsewhere.
-    pub(crate) fn add_with(&mut self, id: u64, clock: Clock, image: Image, store: StoreId) {
+    pub(crate) fn add_with(&mut self, id: u64, clock: Clock, image: Image, database: DatabaseId) {
         let disk = Disk::default();
         disk.restore(image);
         let machine = Machine {
@@ -163,7 +163,7 @@ impl Cluster {
             paused: false,
             slow_disk: 0,
             flush: 0,
-            store,
+            database,
             nonce: None,
         };
         self.machines.insert(id, machine);
@@ -171,13 +171,13 @@ impl Cluster {
 
     /// Starts a copy of a machine's disk on another machine, and gives that one's id.
     pub(crate) fn start_clone(&mut self, id: u64) -> u64 {
-        let Machine { disk, clock, store, .. } = &self.machines[&id];
-        self.add_with(CLONES + id, *clock, disk.image(), *store);
+        let Machine { disk, clock, database, .. } = &self.machines[&id];
+        self.add_with(CLONES + id, *clock, disk.image(), *database);
         self.start(CLONES + id);
         CLONES + id
     }
 
-    /// Gives a machine an empty disk with a new store.
+    /// Gives a machine an empty disk with a new database.
     pub(crate) fn replace_disk(&mut self, id: u64) {
         let clock = self.machines[&id].clock;
         self.add(id, clock);
@@ -265,8 +265,8 @@ impl Cluster {
         let env = self.env(&machine);
         let recovered = recover_force_in(&env, Path::new("/sim"), NodeId(id));
         machine.disk.drop_process();
-        let store = recovered.as_ref().map_or(machine.store, |r| r.store);
-        self.machines.insert(id, Machine { store, ..machine });
+        let database = recovered.as_ref().map_or(machine.database, |r| r.database);
+        self.machines.insert(id, Machine { database, ..machine });
         recovered.map(drop)
     }
 

@@ -1,4 +1,4 @@
-//! The disk under a control store: a few files, a volatile cache, and what a power cut leaves of it.
+//! The disk under a Raft database: a few files, a volatile cache, and what a power cut leaves of it.
 //!
 //! What was written since a file's last sync may survive a power cut in any part of 512 bytes; a file's length
 //! survives at once, and a replaced small file is the old one or the new one. A process that died has its writes
@@ -13,7 +13,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use blkrepl_raft::{RawFile, StoreDir, StoreFile};
+use blkrepl_raft::{DatabaseDir, DatabaseFile, RawFile};
 
 use super::host::lock;
 use crate::rng::Rng;
@@ -177,7 +177,7 @@ impl Disk {
     }
 }
 
-impl StoreDir for Dir {
+impl DatabaseDir for Dir {
     fn path(&self, name: &str) -> PathBuf {
         PathBuf::from("/sim").join(name)
     }
@@ -206,7 +206,7 @@ impl StoreDir for Dir {
         Ok(())
     }
 
-    fn create(&self, name: &str) -> io::Result<StoreFile> {
+    fn create(&self, name: &str) -> io::Result<DatabaseFile> {
         let mut s = lock(&self.disk.0);
         s.spend(self.run)?;
         s.files.insert(name.into(), FileData::default());
@@ -214,10 +214,10 @@ impl StoreDir for Dir {
         self.open(name)
     }
 
-    fn open(&self, name: &str) -> io::Result<StoreFile> {
+    fn open(&self, name: &str) -> io::Result<DatabaseFile> {
         lock(&self.disk.0).file(name)?;
         let file = SimFile { disk: self.disk.clone(), run: self.run, name: name.into() };
-        Ok(StoreFile::Other(Box::new(file)))
+        Ok(DatabaseFile::Other(Box::new(file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{Nanos, NodeId};
-use blkrepl_raft::{BoxFuture, ControlListener, Environment, StoreDir, StoreWorker, Stream};
+use blkrepl_raft::{BoxFuture, ControlListener, DatabaseDir, DatabaseWorker, Environment, Stream};
 
 use super::disk::Disk;
 use super::host::{Process, lock};
@@ -58,11 +58,11 @@ impl Environment for SimEnv {
         Box::pin(std::future::ready(Ok(listener)))
     }
 
-    fn store_dir(&self, _: &Path) -> Box<dyn StoreDir> {
+    fn database_dir(&self, _: &Path) -> Box<dyn DatabaseDir> {
         Box::new(self.disk.dir())
     }
 
-    fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
+    fn start_database(&self, worker: DatabaseWorker) -> io::Result<()> {
         let process = Arc::clone(&self.process);
         let slow = self.slow;
         let flush = self.flush;
@@ -78,7 +78,7 @@ impl Environment for SimEnv {
     }
 }
 
-/// How long a job of the store takes.
+/// How long a job of the database takes.
 fn job_time(rng: &mut Rng, slow: u64) -> Time {
     if rng.chance(slow) { rng.skewed(MS, 400 * MS) } else { rng.skewed(20 * US, 2 * MS) }
 }

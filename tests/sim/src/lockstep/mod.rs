@@ -1,9 +1,9 @@
-//! The real control plane in simulated time: openraft, the control store on redb, leases and failover of
+//! The real control plane in simulated time: openraft, the Raft database on redb, leases and failover of
 //! production, each node a process of its own in one thread.
 //!
 //! - `host`: a process's tasks and timers; its clock drifts, it can be paused, it can die at any moment;
 //! - `net`: streams between processes, with delay, loss, resets, damage, one-way partitions;
-//! - `disk`: the store's directory, with a volatile cache, power cuts, errors, a full disk;
+//! - `disk`: the database's directory, with a volatile cache, power cuts, errors, a full disk;
 //! - `cluster`: nodes out of the above, and the events that drive them;
 //! - `stub`, `checks`, `control`: the control plane alone under faults, and what must hold after every step.
 //!
@@ -32,7 +32,7 @@ mod tests {
     use super::control::run;
     use crate::{Options, run_lockstep};
 
-    /// Seeds that showed a fault once: a store that was rolled back and believed again (36, 79, 185), a lease
+    /// Seeds that showed a fault once: a database that was rolled back and believed again (36, 79, 185), a lease
     /// shorter than the pause between renewals (405).
     const KEPT: [u64; 4] = [36, 79, 185, 405];
 

@@ -25,10 +25,10 @@ pub(crate) enum Fault {
     DiskUnreadable,
     DiskSlow,
     Sick,
-    StoreLost,
-    StoreRolledBack,
+    DatabaseLost,
+    DatabaseRolledBack,
     Recovered,
-    /// A store is set back to a copy that was taken while it ran.
+    /// A database is set back to a copy that was taken while it ran.
     Restored,
     /// A copy of a running node starts at another address.
     Cloned,
@@ -53,8 +53,8 @@ impl Fault {
         Self::DiskUnreadable,
         Self::DiskSlow,
         Self::Sick,
-        Self::StoreLost,
-        Self::StoreRolledBack,
+        Self::DatabaseLost,
+        Self::DatabaseRolledBack,
         Self::Recovered,
         Self::Restored,
         Self::Cloned,
@@ -79,8 +79,8 @@ impl Fault {
             Self::DiskUnreadable => "disk unreadable",
             Self::DiskSlow => "slow disk",
             Self::Sick => "sick replica",
-            Self::StoreLost => "store lost",
-            Self::StoreRolledBack => "store rolled back",
+            Self::DatabaseLost => "store lost",
+            Self::DatabaseRolledBack => "store rolled back",
             Self::Recovered => "recovered alone",
             Self::Restored => "restored",
             Self::Cloned => "cloned",
@@ -126,7 +126,7 @@ impl Plan {
     }
 
     pub(crate) fn next(&self, rng: &mut Rng) -> Option<Fault> {
-        let rare = |f: Fault| matches!(f, Fault::PowerAll | Fault::StoreLost | Fault::Recovered);
+        let rare = |f: Fault| matches!(f, Fault::PowerAll | Fault::DatabaseLost | Fault::Recovered);
         let fault = if self.on.is_empty() { return None } else { rng.pick(&self.on) };
         (!rare(fault) || rng.chance(200)).then_some(fault)
     }

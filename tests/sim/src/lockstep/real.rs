@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind, StoreId};
+use blkrepl_cluster::{ClusterOp, ClusterState, DatabaseId, NodeKind};
 use blkrepl_core::types::{Health, Member, NodeId, Proposal, ProposalOutcome, ReplicaReport, VolumeId};
 use blkrepl_raft::SubmitError;
 
@@ -46,7 +46,7 @@ enum Todo {
 /// A founded cluster, stopped: what a run begins with.
 #[derive(Clone)]
 struct Founded {
-    images: Vec<(u64, Image, StoreId)>,
+    images: Vec<(u64, Image, DatabaseId)>,
     state: Arc<ClusterState>,
 }
 
@@ -115,7 +115,7 @@ fn found(data: u64, lease: Duration) -> Founded {
             for id in ids {
                 cluster.kill(id, false);
             }
-            let images = cluster.machines.values().map(|m| (m.id, m.disk.image(), m.store)).collect();
+            let images = cluster.machines.values().map(|m| (m.id, m.disk.image(), m.database)).collect();
             return Founded { images, state };
         }
     }
@@ -132,8 +132,8 @@ impl Real {
             founded
         });
         let mut cluster = Cluster::new(setup(data, lease), Now::default(), rng.fork());
-        for (id, image, store) in founded.images {
-            cluster.add_with(id, Clock::new(0, S, 0), image, store);
+        for (id, image, database) in founded.images {
+            cluster.add_with(id, Clock::new(0, S, 0), image, database);
         }
         let link = Link {
             delay_max: rng.pick(&[200 * US, MS, 5 * MS]),
@@ -322,7 +322,7 @@ impl ControlPlane for Real {
         if self.running.remove(&node.0).is_none() {
             return;
         }
-        // Whether the machine lost its power, too, is all the same to the world; the store must survive both.
+        // Whether the machine lost its power, too, is all the same to the world; the database must survive both.
         let power = self.rng.chance(500);
         self.cluster.kill(node.0, power);
         self.paused.remove(&node.0);

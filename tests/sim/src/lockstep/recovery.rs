@@ -1,4 +1,4 @@
-//! Schedules written out: a store that was rolled back, a recovery without a quorum, slow disks. Tests only.
+//! Schedules written out: a database that was rolled back, a recovery without a quorum, slow disks. Tests only.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ fn newest(cluster: &Cluster, id: u64) -> Incarnation {
 }
 
 #[test]
-fn r13_a_store_that_was_rolled_back_is_not_believed_however_often_it_starts() {
+fn r13_a_database_that_was_rolled_back_is_not_believed_however_often_it_starts() {
     let mut cluster = founded();
     let image = cluster.machines[&3].disk.image();
     for _ in 0..3 {
@@ -87,7 +87,7 @@ fn r13_a_store_that_was_rolled_back_is_not_believed_however_often_it_starts() {
 }
 
 #[test]
-fn r13_an_empty_store_under_a_known_id_takes_part_in_nothing() {
+fn r13_an_empty_database_under_a_known_id_takes_part_in_nothing() {
     let mut cluster = founded();
     let known = newest(&cluster, 3);
     cluster.kill(3, true);
@@ -117,7 +117,7 @@ fn r19_after_a_recovery_the_old_voters_are_refused_and_the_new_cluster_works() {
 }
 
 #[test]
-fn a_power_cut_at_any_sync_leaves_a_store_that_starts_again() {
+fn a_power_cut_at_any_sync_leaves_a_database_that_starts_again() {
     for sync in 0..24 {
         let mut cluster = founded();
         let faults = super::disk::Faults { cut_after: Some(sync), ..Default::default() };

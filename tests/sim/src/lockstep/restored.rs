@@ -65,9 +65,9 @@ fn r13_a_follower_whose_log_shrank_is_refused_ends_nobody_and_rejoins() {
     let clock = cluster.machines[&id].clock;
     let starts = known.newest(node).expect("it has run").boot;
     cluster.add_joining(id, clock, known.cluster.expect("it is founded"), starts);
-    let store = cluster.machines[&id].store;
+    let database = cluster.machines[&id].database;
     let addrs = NodeAddrs { control: addr_of(id), ..NodeAddrs::default() };
-    submit(&mut cluster, leads, ClusterOp::Admit { node, key: 7, store, addrs, public_key: None });
+    submit(&mut cluster, leads, ClusterOp::Admit { node, key: 7, database, addrs, public_key: None });
     cluster.start(id);
     assert!(run(&mut cluster, 5 * S).is_empty());
     assert!(registered(&cluster));

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_cluster::{StoreId, codec};
+use blkrepl_cluster::{DatabaseId, codec};
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_core::wire::{Hello, LocalEnd, VersionRange};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
@@ -29,7 +29,7 @@ pub(crate) fn first_message(port: &str, from: u64) -> Vec<u8> {
     let incarnation = Incarnation::default();
     if port == "control" {
         // The sender, no addressee, and the first kind of request: "who are you?"
-        return codec::encode(&((None::<ClusterId>, node, StoreId(0), incarnation), None::<()>, 0u32))
+        return codec::encode(&((None::<ClusterId>, node, DatabaseId(0), incarnation), None::<()>, 0u32))
             .expect("bytes");
     }
     let end = LocalEnd {

@@ -20,7 +20,7 @@ use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
 use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_cluster::pools::Backing;
-use blkrepl_cluster::{NodeAddrs, StoreId};
+use blkrepl_cluster::{DatabaseId, NodeAddrs};
 use blkrepl_core::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
@@ -373,8 +373,8 @@ calls! {
     }
 
     /// Admit the caller, which has a join token, to the cluster. The answer is a note for its operator.
-    Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs } -> String {
-        call: [NodeCall::Admit { node, secret, store, addrs }],
+    Admit { node: NodeId, secret: u128, database: DatabaseId, addrs: NodeAddrs } -> String {
+        call: [NodeCall::Admit { node, secret, database, addrs }],
         answer: |note| [NodeAnswer::Admitted(note)],
         refusal: Plain,
     }

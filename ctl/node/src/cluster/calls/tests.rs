@@ -174,7 +174,7 @@ fn calls_about_a_node_keep_their_lines() {
         r#"{"Doctor":{"Time":[{"date_us":1,"boot_us":2},"x"]}}"#,
     );
     check(
-        Admit { node: NODE, secret: 5, store: StoreId(6), addrs: value("$ADDRS") },
+        Admit { node: NODE, secret: 5, database: DatabaseId(6), addrs: value("$ADDRS") },
         r#"{"Admit":{"node":2,"secret":5,"store":6,"addrs":$ADDRS}}"#,
         r#"{"Admitted":"it votes"}"#,
     );

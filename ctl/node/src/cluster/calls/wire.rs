@@ -11,7 +11,7 @@ use blkrepl_api::request::Verify;
 use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_api::{Refusal, RefusalBody};
 use blkrepl_cluster::pools::Backing;
-use blkrepl_cluster::{NodeAddrs, StoreId};
+use blkrepl_cluster::{DatabaseId, NodeAddrs};
 use blkrepl_core::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
@@ -32,35 +32,87 @@ use crate::cluster::reports::OwnReplicas;
 pub(crate) enum NodeCall {
     Replicas,
     ReplicasOf(NodeId),
-    ReportPage { of: NodeId, volumes: Vec<VolumeId> },
+    ReportPage {
+        of: NodeId,
+        volumes: Vec<VolumeId>,
+    },
     Standing,
     Serves(VolumeId),
     LeadersIndex,
     Doctor(DoctorCall),
     Events,
-    Move { volume: VolumeId, to: NodeId },
-    Demote { volume: VolumeId },
-    Examine { new: Box<NewVolume>, overwrite: bool },
+    Move {
+        volume: VolumeId,
+        to: NodeId,
+    },
+    Demote {
+        volume: VolumeId,
+    },
+    Examine {
+        new: Box<NewVolume>,
+        overwrite: bool,
+    },
     AskTurn(Box<TurnWish>),
-    EndTurn { ticket: u128, pauses: bool },
-    ClaimRoom { volume: String, pool: Option<String>, size: u64, bytes: u64 },
+    EndTurn {
+        ticket: u128,
+        pauses: bool,
+    },
+    ClaimRoom {
+        volume: String,
+        pool: Option<String>,
+        size: u64,
+        bytes: u64,
+    },
     Adopt(AdoptCall),
     Release(ReleaseCall),
     Prepare(Box<NewVolume>),
     Discard(Box<NewVolume>),
-    Writers { volume: VolumeId },
-    Dismiss { volume: VolumeId, client: String },
+    Writers {
+        volume: VolumeId,
+    },
+    Dismiss {
+        volume: VolumeId,
+        client: String,
+    },
     Heartbeats(BTreeSet<String>),
     BeatSenders(SendersByHost),
-    Fence { volume: VolumeId, index: LogIndex },
+    Fence {
+        volume: VolumeId,
+        index: LogIndex,
+    },
     Enforce(LogIndex),
-    Vacate { volume: VolumeId },
-    Deactivate { volume: VolumeId, only: Option<String> },
-    Readers { volume: VolumeId, only: Option<PointId> },
-    Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
-    Drop { volume: VolumeId, node: NodeId },
-    Grow { volume: VolumeId, size: u64, task: ResizeStep },
-    Reserve { volume: VolumeId, known: LogIndex, step: SpaceStep },
+    Vacate {
+        volume: VolumeId,
+    },
+    Deactivate {
+        volume: VolumeId,
+        only: Option<String>,
+    },
+    Readers {
+        volume: VolumeId,
+        only: Option<PointId>,
+    },
+    Admit {
+        node: NodeId,
+        secret: u128,
+        #[serde(rename = "store")]
+        database: DatabaseId,
+        addrs: NodeAddrs,
+    },
+    Drop {
+        volume: VolumeId,
+        node: NodeId,
+    },
+    Grow {
+        volume: VolumeId,
+        size: u64,
+        task: ResizeStep,
+    },
+    Reserve {
+        volume: VolumeId,
+        known: LogIndex,
+        step: SpaceStep,
+    },
     Verify(VolumeId, VerifyCall),
     Snapshot(VolumeId, SnapshotCall),
     Stored(VolumeId),
@@ -68,10 +120,18 @@ pub(crate) enum NodeCall {
     AcceptPool(Backing),
     Measure(LogIndex),
     ZeroFirst(Box<NewVolume>),
-    ResyncRoom { source: NodeId },
+    ResyncRoom {
+        source: NodeId,
+    },
     Keys,
-    Enrol { from: NodeId, index: LogIndex },
-    BackupJob { plan: String, starts: bool },
+    Enrol {
+        from: NodeId,
+        index: LogIndex,
+    },
+    BackupJob {
+        plan: String,
+        starts: bool,
+    },
     FindTarget(String),
 }
 

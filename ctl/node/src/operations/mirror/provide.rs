@@ -8,7 +8,7 @@ use std::sync::Arc;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{OptionsChange, Refusal, SettingsView, SharingWord, VolumeSpec};
 use blkrepl_cluster::mirrors::{Mirror, OFFER_LABEL, OutlinedVolume};
-use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 
@@ -63,7 +63,7 @@ fn request(
 ) -> Result<VolumeCreate, Refusal> {
     let model =
         state.volumes.get(&mirror.volumes[0]).ok_or_else(|| Refusal::failed("a volume was deleted"))?;
-    if state.pools.sites(model.id).any(|site| site.pool().is_none()) {
+    if state.pools.locations(model.id).any(|location| location.pool().is_none()) {
         return Err(Refusal::failed(format!(
             "volume {} lies on a disk of its own, so no pool is known",
             model.name
@@ -71,7 +71,7 @@ fn request(
     }
     let mut nodes = Vec::from_iter(model.replicas.iter().map(|replica| replica.node));
     nodes.sort_by_key(|node| model.primary.is_none_or(|primary| primary.node != *node));
-    let pool_on = |node: &_| state.pools.site(model.id, *node).and_then(Site::pool);
+    let pool_on = |node: &_| state.pools.location(model.id, *node).and_then(Location::pool);
     let pool = pool_on(&nodes[0]).filter(|pool| nodes.iter().all(|node| pool_on(node) == Some(pool)));
     Ok(VolumeCreate {
         volume: wanted.name.clone(),

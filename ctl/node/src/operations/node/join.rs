@@ -1,4 +1,4 @@
-//! Nodes that join, or rejoin with a new store: their tokens, and their admission.
+//! Nodes that join, or rejoin with a new database: their tokens, and their admission.
 
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invi
     invited(ops, name, secret, key, valid_s)
 }
 
-/// Issues the token with which a known node rejoins the cluster under its name, with a new store.
+/// Issues the token with which a known node rejoins the cluster under its name, with a new database.
 pub(crate) async fn rejoin(ops: &Arc<Operations>, request: &NodeRejoin) -> Result<Invited, Refusal> {
     let NodeRejoin { node: ref name, valid_s, ref public_key } = *request;
     let valid_s = validity(valid_s)?;
@@ -111,7 +111,7 @@ fn invited(ops: &Operations, name: &str, secret: u128, key: u128, valid_s: u64) 
     let contact = |n: &NodeRecord| {
         let addresses = [n.addrs.control.clone()].into_iter().chain(n.addrs.other(&n.addrs.control));
         addresses
-            .map(|control| Contact { node: n.id, store: n.store, control, key: key(n) })
+            .map(|control| Contact { node: n.id, database: n.database, control, key: key(n) })
             .collect::<Vec<_>>()
     };
     let token = Token {
@@ -163,14 +163,15 @@ pub(crate) async fn revoke(cluster: &Cluster, name: &str) -> Result<Done, Refusa
 /// # Errors
 /// The node is refused, or ([`RefusalKind::Uncertain`]) this node cannot tell.
 pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String, Refusal> {
-    let Newcomer { id, secret, store, addrs, key: public_key } = new;
+    let Newcomer { id, secret, database, addrs, key: public_key } = new;
     let state = ops.state();
     let bound = public_key.map(|key| bound_key_of(secret, key));
     let key = bound
         .filter(|key| state.invitations.get(&id).is_some_and(|it| it.key == *key))
         .unwrap_or(key_of(secret));
     let known_key = state.security.as_ref().and_then(|security| security.nodes.get(&id).copied());
-    let is_known = state.nodes.get(&id).is_some_and(|known| known.store == store) && known_key == public_key;
+    let is_known =
+        state.nodes.get(&id).is_some_and(|known| known.database == database) && known_key == public_key;
     let refuse = |reason, kind: RefusalKind, why: &str| {
         ops.trust.refusals.note(reason, format_args!("a new {id}: {why}"));
         let command = if state.nodes.contains_key(&id) {
@@ -221,7 +222,7 @@ pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String
     }
     let verb = if state.nodes.contains_key(&id) { "rejoins" } else { "joins" };
     let addrs = addrs.at_level(state.level);
-    ops.cluster.submit(ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
+    ops.cluster.submit(ClusterOp::Admit { node: id, key, database, addrs, public_key }).await?;
     let state = ops.state();
     if !is_known {
         let text = format!("{} {verb} the cluster", state.node_label(id));
@@ -237,8 +238,8 @@ fn has_expired(state: &ClusterState, id: NodeId, now: u64) -> bool {
 
 impl Handler<calls::Admit> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Admit) -> Result<String, Refusal> {
-        let calls::Admit { node: id, secret, store, addrs } = call;
-        admit(self, Newcomer { id, secret, store, addrs, key: None }).await
+        let calls::Admit { node: id, secret, database, addrs } = call;
+        admit(self, Newcomer { id, secret, database, addrs, key: None }).await
     }
 }
 

@@ -498,14 +498,14 @@ mod tests {
 
     #[test]
     fn each_node_is_named_once_and_by_a_whole_path() {
-        use blkrepl_cluster::{NodeAddrs, NodeKind, NodeRecord, StoreId};
+        use blkrepl_cluster::{DatabaseId, NodeAddrs, NodeKind, NodeRecord};
         let addrs = NodeAddrs::default();
         let node = |id: u64| {
             let name = format!("n{id}");
             let id = NodeId(id);
             let kind = NodeKind::Data;
             let addrs = addrs.clone();
-            (id, NodeRecord { id, name, kind, addrs, store: StoreId(1), incarnation: None, os_boot: 0 })
+            (id, NodeRecord { id, name, kind, addrs, database: DatabaseId(1), incarnation: None, os_boot: 0 })
         };
         let state = ClusterState { nodes: [node(1), node(2), node(3)].into(), ..ClusterState::default() };
         let on = |adopt: &str, others: &[&str]| {

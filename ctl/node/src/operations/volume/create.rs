@@ -232,7 +232,8 @@ pub(crate) fn examine_timeout(new: &NewVolume) -> Duration {
     if new.locations.values().any(Location::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT }
 }
 
-/// Drops the location on a node whose node.toml names a place for the replica. Fails if the operator has named that location.
+/// Drops the location on a node whose node.toml names a place for the replica. Fails if the operator has named that
+/// location.
 pub(crate) fn settle_location(
     new: &mut NewVolume,
     state: &ClusterState,
@@ -666,7 +667,7 @@ impl Handler<calls::Discard> for Operations {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::{NodeAddrs, NodeRecord, StoreId};
+    use blkrepl_cluster::{DatabaseId, NodeAddrs, NodeRecord};
 
     use super::*;
 
@@ -677,7 +678,18 @@ mod tests {
                 let name = format!("n{}", id.0);
                 let kind = NodeKind::Data;
                 let addrs = NodeAddrs::default();
-                (id, NodeRecord { id, name, kind, addrs, store: StoreId(1), incarnation: None, os_boot: 0 })
+                (
+                    id,
+                    NodeRecord {
+                        id,
+                        name,
+                        kind,
+                        addrs,
+                        database: DatabaseId(1),
+                        incarnation: None,
+                        os_boot: 0,
+                    },
+                )
             };
             let state = ClusterState {
                 nodes: (1..=count).map(NodeId).map(node).collect(),

@@ -1,5 +1,5 @@
-//! Operations on a volume, one file for each command. `readers`, `removal`, `reservation`, `retry`, `locations`, `stored`
-//! and `ways` are steps that several commands share.
+//! Operations on a volume, one file for each command. `readers`, `removal`, `reservation`, `retry`, `locations`,
+//! `stored` and `ways` are steps that several commands share.
 
 pub(crate) mod adopt;
 pub(crate) mod batch;

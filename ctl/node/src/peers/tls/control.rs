@@ -14,7 +14,8 @@ use blkrepl_cluster::security::Owner;
 use blkrepl_core::types::{Fingerprint, Nanos, NodeId};
 use blkrepl_host::task::{self, JoinSet};
 use blkrepl_raft::{
-    BoxFuture, ControlListener, Environment, IncomingConnection, StoreDir, StoreWorker, Stream, System, names,
+    BoxFuture, ControlListener, DatabaseDir, DatabaseWorker, Environment, IncomingConnection, Stream, System,
+    names,
 };
 use blkrepl_reactor::boot_time;
 use blkrepl_tls::{Proof, Purpose, TlsError, TlsStream};
@@ -132,12 +133,12 @@ impl Environment for Secured {
         })
     }
 
-    fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir> {
-        self.system.store_dir(dir)
+    fn database_dir(&self, dir: &Path) -> Box<dyn DatabaseDir> {
+        self.system.database_dir(dir)
     }
 
-    fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
-        self.system.start_store(worker)
+    fn start_database(&self, worker: DatabaseWorker) -> io::Result<()> {
+        self.system.start_database(worker)
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::security::Owner;
-use blkrepl_cluster::{NodeAddrs, StoreId};
+use blkrepl_cluster::{DatabaseId, NodeAddrs};
 use blkrepl_core::types::{Fingerprint, NodeId};
 use blkrepl_host::task::{self, JoinSet};
 use blkrepl_mirror::Knock;
@@ -50,8 +50,9 @@ pub enum EnrolRequest {
         node: NodeId,
         /// The token's secret.
         secret: u128,
-        /// The id of the joining node's store.
-        store: StoreId,
+        /// The id of the joining node's database.
+        #[serde(rename = "store")]
+        database: DatabaseId,
         /// The joining node's addresses.
         addrs: NodeAddrs,
     },
@@ -82,8 +83,8 @@ pub(crate) struct Newcomer {
     pub id: NodeId,
     /// The token's secret.
     pub secret: u128,
-    /// The id of the joining node's store.
-    pub store: StoreId,
+    /// The id of the joining node's database.
+    pub database: DatabaseId,
     /// The joining node's addresses.
     pub addrs: NodeAddrs,
     /// The key that the joining node has presented in the TLS handshake; `None` in a cluster without TLS.
@@ -187,14 +188,14 @@ async fn answer<F: Future<Output = Result<String, Refusal>>>(
     admit: impl FnOnce(Newcomer) -> F,
 ) -> Result<Welcome, Refusal> {
     let remark = match question {
-        EnrolRequest::Join { node: id, secret, store, addrs } => {
+        EnrolRequest::Join { node: id, secret, database, addrs } => {
             // Without the next authority, the new node could not start once only that authority is trusted.
             let lacks = |next| trust.held().is_none_or(|held| held.authority(next).is_none());
             if trust.known(|known| known.next).flatten().is_some_and(lacks) {
                 return Err(RefusalKind::Uncertain
                     .with("it lacks the new authority; repeat `blkrepl secure --rotate`"));
             }
-            admit(Newcomer { id, secret, store, addrs, key: Some(key) }).await?
+            admit(Newcomer { id, secret, database, addrs, key: Some(key) }).await?
         }
         EnrolRequest::MembersFor(id) if cluster.state().retired.contains(&id) => {
             return Err(RefusalKind::NotFound.with(removed(id)));
@@ -257,11 +258,11 @@ pub(crate) async fn join(
     token: &Token,
     authority: Fingerprint,
     files: &Files,
-    store: StoreId,
+    database: DatabaseId,
     addrs: NodeAddrs,
 ) -> anyhow::Result<Result<String, Refusal>> {
     let own = Identity::bare(&files.key()?)?;
-    let question = EnrolRequest::Join { node: token.node, secret: token.secret, store, addrs };
+    let question = EnrolRequest::Join { node: token.node, secret: token.secret, database, addrs };
     let mut failures = Vec::new();
     for contact in &token.contacts {
         let key = contact.key.context("the token lacks a key")?;

@@ -7,12 +7,12 @@ use crate::wire::Run;
 impl Local {
     /// The store that this replica uses, and has not given up.
     pub(crate) fn snapshot_store(&self) -> Option<Store> {
-        self.store.superblock().geometry.store()
+        self.metadata.superblock().geometry.store()
     }
 
     /// True if this replica took its store under a newer config than the config that it has been given so far.
     pub(crate) fn knows_newer_store(&self) -> bool {
-        self.config.as_ref().is_none_or(|config| config.epoch < self.store.superblock().store_mark.epoch)
+        self.config.as_ref().is_none_or(|config| config.epoch < self.metadata.superblock().store_mark.epoch)
     }
 
     /// The store that the config names, unless that is out of date.
@@ -36,7 +36,7 @@ impl Local {
 
     pub(crate) fn replace_changes(&mut self, runs: &[Run]) {
         if self.snapshot_store().is_some()
-            && let Some(map) = self.store.dirty_mut(CHANGE_SLOT)
+            && let Some(map) = self.metadata.dirty_mut(CHANGE_SLOT)
         {
             map.clear_all();
             runs.iter().for_each(|run| map.set_range(run.start, run.count));
@@ -46,10 +46,10 @@ impl Local {
     /// Marks blocks in the change map, and saves the marks, because no intent bit covers them.
     pub(crate) fn add_changes(&mut self, runs: &[Run]) {
         for run in runs {
-            if let Some(map) = self.store.dirty_mut(CHANGE_SLOT) {
+            if let Some(map) = self.metadata.dirty_mut(CHANGE_SLOT) {
                 map.set_range(run.start, run.count);
             }
-            self.store.save_dirty(CHANGE_SLOT, BlockRange::between(run.start, run.start + run.count));
+            self.metadata.save_dirty(CHANGE_SLOT, BlockRange::between(run.start, run.start + run.count));
         }
     }
 }

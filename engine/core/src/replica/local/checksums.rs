@@ -12,14 +12,14 @@ use crate::wire::BaseContent;
 impl Local {
     /// Takes the tables that a starting replica has found, before the start is recorded in the superblock.
     pub(super) fn open_sums(&mut self, images: [Option<SumsImage>; 2]) {
-        let superblock = self.store.superblock();
+        let superblock = self.metadata.superblock();
         for (part, image) in Part::ALL.into_iter().zip(images) {
             let id = SumsFileId { volume: superblock.volume, generation: superblock.sums.generation(part) };
             image.into_iter().for_each(|image| self.sums.open(part, id, part.blocks(&self.geometry), image));
         }
-        let is_settled = superblock.sums.is_settled && self.store.trust == SuperblockTrust::Sound;
+        let is_settled = superblock.sums.is_settled && self.metadata.trust == SuperblockTrust::Sound;
         let has_doubt = superblock.sums.is_used() && !is_settled && !mutated(Mutation::C2);
-        let mut doubt = has_doubt.then(|| self.store.intent_blocks());
+        let mut doubt = has_doubt.then(|| self.metadata.intent_blocks());
         self.sums.open_recent(superblock, self.me.incarnation, self.os_boot, doubt.as_mut());
         if let Some(doubt) = doubt {
             self.sums.begin_doubt(doubt);
@@ -28,23 +28,23 @@ impl Local {
 
     /// Begins and ends the tables as the config says. `has_new_store`: nothing was written to the store yet.
     pub(crate) fn follow_sums(&mut self, has_new_store: bool) {
-        let superblock = self.store.superblock();
+        let superblock = self.metadata.superblock();
         if !superblock.sums.is_used() && !self.settings().checksums && self.sums.is_idle() {
             return;
         }
         // Rewriting a doubtful superblock would make it look sound [R16].
         let may_change =
-            self.store.trust == SuperblockTrust::Sound && self.failure.is_none() && self.stop.is_no();
+            self.metadata.trust == SuperblockTrust::Sound && self.failure.is_none() && self.stop.is_no();
         let config =
             self.config.as_ref().filter(|config| may_change && config.epoch >= superblock.sums.epoch);
         let wanted = config.map(|config| (config.settings.checksums, config.epoch));
         let is_unwritten = superblock.base == BaseContent::Zero
             && superblock.inconsistent.is_none()
-            && self.store.intent().is_empty();
+            && self.metadata.intent().is_empty();
         let volume = superblock.volume;
         let geometry = superblock.geometry;
         for (part, is_blank) in [(Part::Volume, is_unwritten), (Part::Store, has_new_store)] {
-            let generation = self.store.superblock().sums.generation(part);
+            let generation = self.metadata.superblock().sums.generation(part);
             let blocks = part.blocks(&geometry);
             self.sums.follow(part, generation, blocks);
             match wanted {
@@ -53,7 +53,7 @@ impl Local {
                 {
                     let generation =
                         (self.me.incarnation.nonce ^ self.now.0).wrapping_add(self.request_id()).max(1);
-                    self.store.change_superblock(|sb| sb.sums.begin(part, generation, epoch));
+                    self.metadata.change_superblock(|sb| sb.sums.begin(part, generation, epoch));
                     self.sums.begin(part, SumsFileId { volume, generation }, blocks, is_blank);
                 }
                 Some((is_on, _)) if !is_on || blocks == 0 => {
@@ -67,7 +67,7 @@ impl Local {
 
     /// Stops keeping the sums of a part. No block is written until the superblock records that.
     pub(crate) fn end_sums(&mut self, part: Part) {
-        if self.store.superblock().sums.generation(part) != 0 {
+        if self.metadata.superblock().sums.generation(part) != 0 {
             self.change_sizes(|superblock| superblock.sums.end(part));
             self.sums.follow(part, 0, 0);
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Local;
 use super::ids::{ChunkId, IncomingId, JobId, OpId};
-use super::meta_store::{MetaIo, MetaWrite};
+use super::metadata::{MetaIo, MetaWrite};
 use super::range_lock::{LockId, RangeLocks};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output, SumsOp};
@@ -309,8 +309,8 @@ impl Local {
         for (purpose, op) in std::mem::take(&mut self.disk.repeats) {
             match purpose {
                 // The file of a store that was given up meanwhile is gone, or is that of another store.
-                DiskPurpose::Meta(what @ MetaWrite::Group(key)) if self.store.is_dropped(key) => {
-                    self.store.handle_done(what);
+                DiskPurpose::Meta(what @ MetaWrite::Group(key)) if self.metadata.is_dropped(key) => {
+                    self.metadata.handle_done(what);
                 }
                 DiskPurpose::Sums(purpose) if self.sums.is_stale(purpose) => {
                     self.sums.handle_io(purpose, Ok(DiskResult::Done), self.now);

@@ -37,6 +37,6 @@ impl Local {
     pub(crate) fn changed_since_force(&self, config: &ConfigView) -> bool {
         let whole =
             self.pending_force.is_some_and(|f| !f.discard_inconsistent && config.epoch == f.epoch.next());
-        whole && self.begins_lineage(config) && self.store.superblock().inconsistent.is_some()
+        whole && self.begins_lineage(config) && self.metadata.superblock().inconsistent.is_some()
     }
 }

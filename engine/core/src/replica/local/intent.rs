@@ -6,7 +6,7 @@
 //! - only [`IntentBook::clear_idle`] clears a bit. It and its caller ensure [R5]: this replica is a member, the whole
 //!   ack set has flushed, and the dirty bitmaps for all missing replicas are durable. The region's sums are stable
 //!   too, and no block is in doubt [C1];
-//! - a bit is cleared in memory first. If the bit is set again, [`MetaStore`] orders that metadata write after the
+//! - a bit is cleared in memory first. If the bit is set again, [`Metadata`] orders that metadata write after the
 //!   write that cleared the bit [R22].
 //!
 //! The time of a region's last write is tracked roughly, in generations called *ages*: a set region is *young* if it
@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use super::meta_store::{MetaStore, MetaTicket};
+use super::metadata::{MetaTicket, Metadata};
 use crate::meta::SplitBitmap;
 use crate::mutation::{Mutation, mutated};
 use crate::replica::sums::{Sums, SumsTicket};
@@ -96,11 +96,11 @@ pub(crate) struct IntentBook {
 
 impl IntentBook {
     /// Starts from the intent map as read from disk. Every set region counts as durable and old.
-    pub(crate) fn new(store: &MetaStore) -> Self {
-        let mut young = store.intent().clone();
+    pub(crate) fn new(metadata: &Metadata) -> Self {
+        let mut young = metadata.intent().clone();
         young.clear_all();
         Self {
-            geometry: store.superblock().geometry,
+            geometry: metadata.superblock().geometry,
             in_flight: vec![0; PLACES].into(),
             unsaved: BTreeMap::new(),
             young,
@@ -115,12 +115,12 @@ impl IntentBook {
     }
 
     /// Adopts the new geometry from `store`, after the intent map has grown, or has gained or lost its second part.
-    pub(crate) fn resize(&mut self, store: &MetaStore) {
-        self.geometry = store.superblock().geometry;
-        let before = std::mem::replace(&mut self.young, store.intent().clone());
+    pub(crate) fn resize(&mut self, metadata: &Metadata) {
+        self.geometry = metadata.superblock().geometry;
+        let before = std::mem::replace(&mut self.young, metadata.intent().clone());
         self.young.clear_all();
         before.runs().for_each(|run| self.young.set_range(run.start, run.count));
-        self.unsaved.retain(|region, _| store.intent().get(region.0));
+        self.unsaved.retain(|region, _| metadata.intent().get(region.0));
         self.clearing = None;
     }
 
@@ -131,34 +131,34 @@ impl IntentBook {
 
     /// Registers a write to `blocks`: sets the intent bits of its regions, and requests a metadata write for new bits.
     /// Returns true if there are new bits.
-    pub(crate) fn begin(&mut self, store: &mut MetaStore, blocks: BlockRange, now: Nanos) -> bool {
+    pub(crate) fn begin(&mut self, metadata: &mut Metadata, blocks: BlockRange, now: Nanos) -> bool {
         self.recent.begun = now;
         let misses_before = self.misses;
         for index in self.geometry.regions_of(blocks) {
             self.in_flight[place(index.0)] += 1;
-            if store.intent().get(index.0) {
+            if metadata.intent().get(index.0) {
                 self.hits += 1;
                 self.young.set(index.0);
             } else {
                 self.misses += 1;
-                self.set(store, index);
+                self.set(metadata, index);
             }
         }
         self.misses > misses_before
     }
 
-    fn set(&mut self, store: &mut MetaStore, index: RegionIndex) {
-        let before = mutated(Mutation::R22).then(|| store.save_intent(index.0));
-        store.intent_mut().set(index.0);
-        let own = store.save_intent(index.0);
-        self.unsaved.insert(index, before.filter(|ticket| !store.redeemed(*ticket)).unwrap_or(own));
+    fn set(&mut self, metadata: &mut Metadata, index: RegionIndex) {
+        let before = mutated(Mutation::R22).then(|| metadata.save_intent(index.0));
+        metadata.intent_mut().set(index.0);
+        let own = metadata.save_intent(index.0);
+        self.unsaved.insert(index, before.filter(|ticket| !metadata.redeemed(*ticket)).unwrap_or(own));
         self.young.set(index.0);
     }
 
     /// Sets the bits that the next writes are likely to need, if `blocks` continue a sequence. The copier fills a store
     /// in ascending order. In the volume, a write must enter its last region from the one before. It then sets as many
     /// bits ahead as are set right behind it, while the map stays within `max`.
-    pub(super) fn set_ahead(&mut self, store: &mut MetaStore, blocks: BlockRange, max: u64) {
+    pub(super) fn set_ahead(&mut self, metadata: &mut Metadata, blocks: BlockRange, max: u64) {
         let per_region = self.geometry.blocks_per_region();
         let last = (blocks.end() - 1) / per_region;
         let (part, count) = match self.geometry.store_blocks().filter(|all| all.overlaps(&blocks)) {
@@ -167,35 +167,38 @@ impl IntentBook {
             None if blocks.start.0 > last * per_region || blocks.end() > self.geometry.blocks() => return,
             None => {
                 let behind =
-                    (last.saturating_sub(AHEAD_MAX)..last).rev().take_while(|at| store.intent().get(*at));
-                (self.geometry.all(), (behind.count() as u64).min(max.saturating_sub(store.intent().count())))
+                    (last.saturating_sub(AHEAD_MAX)..last).rev().take_while(|at| metadata.intent().get(*at));
+                (
+                    self.geometry.all(),
+                    (behind.count() as u64).min(max.saturating_sub(metadata.intent().count())),
+                )
             }
         };
         let end = part.end().min(blocks.end() + count * per_region);
         for index in self.geometry.regions_of(BlockRange::between(blocks.end(), end)) {
-            if !store.intent().get(index.0) {
-                self.set(store, index);
+            if !metadata.intent().get(index.0) {
+                self.set(metadata, index);
             }
         }
     }
 
     /// How many clear intent bits a write to `blocks` would set.
-    pub(crate) fn new_regions(&self, store: &MetaStore, blocks: BlockRange) -> usize {
-        self.geometry.regions_of(blocks).filter(|r| !store.intent().get(r.0)).count()
+    pub(crate) fn new_regions(&self, metadata: &Metadata, blocks: BlockRange) -> usize {
+        self.geometry.regions_of(blocks).filter(|r| !metadata.intent().get(r.0)).count()
     }
 
     /// True if the bit of every region of `blocks` is durable.
-    pub(crate) fn durable(&self, store: &MetaStore, blocks: BlockRange) -> bool {
+    pub(crate) fn durable(&self, metadata: &Metadata, blocks: BlockRange) -> bool {
         let durable =
-            |index: &RegionIndex| self.unsaved.get(index).is_none_or(|ticket| store.redeemed(*ticket));
-        self.geometry.regions_of(blocks).all(|index| store.intent().get(index.0) && durable(&index))
+            |index: &RegionIndex| self.unsaved.get(index).is_none_or(|ticket| metadata.redeemed(*ticket));
+        self.geometry.regions_of(blocks).all(|index| metadata.intent().get(index.0) && durable(&index))
     }
 
     /// Ends a write that `begin` registered. `written` is the write's sequence number, if it was executed in the
     /// current reign. `outside` is true if this replica executed the write while it was not a member.
     pub(crate) fn end(
         &mut self,
-        store: &MetaStore,
+        metadata: &Metadata,
         blocks: BlockRange,
         written: Option<WriteSeq>,
         outside: bool,
@@ -203,7 +206,7 @@ impl IntentBook {
         for index in self.geometry.regions_of(blocks) {
             let count = &mut self.in_flight[place(index.0)];
             *count = count.checked_sub(1).expect("a write ends once");
-            if self.unsaved.get(&index).is_some_and(|ticket| store.redeemed(*ticket)) {
+            if self.unsaved.get(&index).is_some_and(|ticket| metadata.redeemed(*ticket)) {
                 self.unsaved.remove(&index);
             }
             // A new age may have begun during the write.
@@ -238,7 +241,7 @@ impl IntentBook {
     /// True if a flush would allow clearing idle regions that `stable` does not cover yet.
     pub(crate) fn wants_flush(
         &self,
-        store: &MetaStore,
+        metadata: &Metadata,
         stable: Option<WriteSeq>,
         idle_before: Nanos,
     ) -> bool {
@@ -246,12 +249,12 @@ impl IntentBook {
             |any: bool, writes: &Writes| any && writes.begun <= idle_before && !writes.covered(stable);
         // A young region may also hold writes of an earlier age.
         let any_young = !self.young.is_empty();
-        let any_earlier = self.old_count(store) > 0 || any_young && self.earlier.last.is_some();
+        let any_earlier = self.old_count(metadata) > 0 || any_young && self.earlier.last.is_some();
         wants(any_young, &self.recent) || wants(any_earlier, &self.earlier)
     }
 
-    fn old_count(&self, store: &MetaStore) -> u64 {
-        store.intent().count() - self.young.count()
+    fn old_count(&self, metadata: &Metadata) -> u64 {
+        metadata.intent().count() - self.young.count()
     }
 
     /// Begins a new age, in which all set regions count as old.
@@ -271,17 +274,17 @@ impl IntentBook {
     /// blocks, and returns the unredeemed tickets. The bits are cleared when all tickets are redeemed.
     pub(super) fn clear_idle(
         &mut self,
-        store: &mut MetaStore,
+        metadata: &mut Metadata,
         sums: &mut Sums,
         stable: Option<WriteSeq>,
         idle_before: Nanos,
         keep_max: u64,
-        save_bitmaps: impl FnMut(&mut MetaStore, BlockRange) -> Vec<MetaTicket>,
+        save_bitmaps: impl FnMut(&mut Metadata, BlockRange) -> Vec<MetaTicket>,
     ) -> bool {
-        self.unsaved.retain(|_, ticket| !store.redeemed(*ticket));
-        debug_assert!(self.young.count() <= store.intent().count(), "a young region is not set");
-        let excess = store.intent().count().saturating_sub(keep_max);
-        let over = self.old_count(store) == 0 && (excess > 0 || self.since <= idle_before);
+        self.unsaved.retain(|_, ticket| !metadata.redeemed(*ticket));
+        debug_assert!(self.young.count() <= metadata.intent().count(), "a young region is not set");
+        let excess = metadata.intent().count().saturating_sub(keep_max);
+        let over = self.old_count(metadata) == 0 && (excess > 0 || self.since <= idle_before);
         if over && !self.young.is_empty() {
             self.begin_age();
         }
@@ -290,10 +293,10 @@ impl IntentBook {
             return false;
         }
         let begun = self.clearing.take();
-        let any_old = |run: &Run| self.next_old(store, run.start, run.start + run.count, 1).is_some();
+        let any_old = |run: &Run| self.next_old(metadata, run.start, run.start + run.count, 1).is_some();
         let begun = begun.filter(|clearing| clearing.regions.iter().any(any_old));
-        let mut clearing = begun.unwrap_or_else(|| self.next_clearing(store, sums, room, save_bitmaps));
-        clearing.tickets.retain(|ticket| !store.redeemed(*ticket) && !mutated(Mutation::R5));
+        let mut clearing = begun.unwrap_or_else(|| self.next_clearing(metadata, sums, room, save_bitmaps));
+        clearing.tickets.retain(|ticket| !metadata.redeemed(*ticket) && !mutated(Mutation::R5));
         clearing.sums.retain(|ticket| !sums.redeemed(*ticket));
         if !clearing.tickets.is_empty() || !clearing.sums.is_empty() {
             self.clearing = Some(clearing);
@@ -307,8 +310,8 @@ impl IntentBook {
             // Skip the regions that were written to while the dirty bitmaps were being saved.
             let mut at = regions.start;
             let end = regions.start + regions.count;
-            while let Some(old) = self.next_old(store, at, end, room) {
-                store.clear_intents(old);
+            while let Some(old) = self.next_old(metadata, at, end, room) {
+                metadata.clear_intents(old);
                 at = old.start + old.count;
                 room -= old.count;
             }
@@ -320,19 +323,19 @@ impl IntentBook {
     /// starts at `hand` and skips regions with a write in flight. If it finds nothing, it starts again at region 0.
     fn next_clearing(
         &mut self,
-        store: &mut MetaStore,
+        metadata: &mut Metadata,
         sums: &mut Sums,
         mut room: u64,
-        mut save_bitmaps: impl FnMut(&mut MetaStore, BlockRange) -> Vec<MetaTicket>,
+        mut save_bitmaps: impl FnMut(&mut Metadata, BlockRange) -> Vec<MetaTicket>,
     ) -> Clearing {
         let mut regions = Vec::new();
         let mut tickets = Vec::new();
         let mut sums_tickets = Vec::new();
         for from in [self.hand, 0] {
             self.hand = from;
-            while let Some(run) = self.next_old(store, self.hand, self.young.end(), room) {
+            while let Some(run) = self.next_old(metadata, self.hand, self.young.end(), room) {
                 let blocks = self.geometry.blocks_of_regions(run.start, run.count);
-                tickets.extend(save_bitmaps(store, blocks));
+                tickets.extend(save_bitmaps(metadata, blocks));
                 sums_tickets.extend(sums.save_for_clearing(blocks));
                 room -= run.count;
                 self.hand = run.start + run.count;
@@ -347,27 +350,27 @@ impl IntentBook {
     }
 
     /// The next run of at most `max` old regions in `from..end` that have no write in flight.
-    fn next_old(&self, store: &MetaStore, from: u64, end: u64, max: u64) -> Option<Run> {
+    fn next_old(&self, metadata: &Metadata, from: u64, end: u64, max: u64) -> Option<Run> {
         let is_written_to =
             |region| self.in_flight[place(region)] > 0 || self.unsaved.contains_key(&RegionIndex(region));
         let mut start = from;
         loop {
-            start = store.intent().next_set(start).filter(|at| *at < end && max > 0)?;
+            start = metadata.intent().next_set(start).filter(|at| *at < end && max > 0)?;
             let old = self.young.next_clear(start)?;
             if old == start && !is_written_to(start) {
                 break;
             }
             start = old.max(start + 1);
         }
-        let is_old = |at: &u64| store.intent().get(*at) && !self.young.get(*at) && !is_written_to(*at);
+        let is_old = |at: &u64| metadata.intent().get(*at) && !self.young.get(*at) && !is_written_to(*at);
         let more = (start + 1..end.min(start + max)).take_while(is_old).count();
         Some(Run { start, count: 1 + more as u64 })
     }
 
     /// Checks, for an assertion, that every unsaved region is set, and that no more regions are young than are set.
-    pub(crate) fn is_consistent(&self, store: &MetaStore) -> bool {
-        self.young.count() <= store.intent().count()
-            && self.unsaved.keys().all(|index| store.intent().get(index.0))
+    pub(crate) fn is_consistent(&self, metadata: &Metadata) -> bool {
+        self.young.count() <= metadata.intent().count()
+            && self.unsaved.keys().all(|index| metadata.intent().get(index.0))
     }
 }
 

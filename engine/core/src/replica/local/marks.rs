@@ -28,7 +28,7 @@ impl Local {
         if mutated(Mutation::R3) {
             return;
         }
-        for slot in self.store.slots() {
+        for slot in self.metadata.slots() {
             if slot != CHANGE_SLOT || self.snapshot_store().is_none() {
                 self.mark_intents_for(slot);
             }
@@ -37,8 +37,8 @@ impl Local {
 
     /// Marks all blocks of the set intent regions as dirty for the replica in `slot` [R3, R12].
     pub(crate) fn mark_intents_for(&mut self, slot: ReplicaSlot) {
-        self.store.mark_intents(slot);
-        self.suspects.add(slot, self.store.intent());
+        self.metadata.mark_intents(slot);
+        self.suspects.add(slot, self.metadata.intent());
         self.intents.reconsider_clears();
     }
 
@@ -46,7 +46,7 @@ impl Local {
     pub(crate) fn mark_missing(&mut self, blocks: BlockRange) {
         for slot in self.marked_slots().iter() {
             // A replica that is just being added has no bitmap yet. Its first bitmap marks every block.
-            if let Some(bitmap) = self.store.dirty_mut(slot) {
+            if let Some(bitmap) = self.metadata.dirty_mut(slot) {
                 bitmap.set_range(blocks.start.0, blocks.count);
             }
         }
@@ -54,13 +54,13 @@ impl Local {
 
     /// True if the dirty bitmap for `node` marks any of `blocks`.
     pub(crate) fn lacks_any(&self, node: NodeId, blocks: BlockRange) -> bool {
-        let bitmap = self.peers.get(&node).and_then(|peer| self.store.dirty(peer.slot));
+        let bitmap = self.peers.get(&node).and_then(|peer| self.metadata.dirty(peer.slot));
         let next = bitmap.and_then(|bitmap| bitmap.next_set(blocks.start.0));
         next.is_some_and(|block| block < blocks.end())
     }
 
     pub(crate) fn dirty_bytes(&self, node: NodeId) -> u64 {
-        let bitmap = self.peers.get(&node).and_then(|p| self.store.dirty(p.slot));
+        let bitmap = self.peers.get(&node).and_then(|p| self.metadata.dirty(p.slot));
         bitmap.map_or(0, |b| b.count() * u64::from(self.geometry.block_size()))
     }
 
@@ -68,10 +68,10 @@ impl Local {
     pub(crate) fn intend_write(&mut self, blocks: BlockRange) -> bool {
         self.last_write = Some(self.now);
         self.is_pause_saved = false;
-        let is_new = self.intents.begin(&mut self.store, blocks, self.now);
+        let is_new = self.intents.begin(&mut self.metadata, blocks, self.now);
         if is_new {
             let max = self.settings().intent_regions_max.into();
-            self.intents.set_ahead(&mut self.store, blocks, max);
+            self.intents.set_ahead(&mut self.metadata, blocks, max);
         }
         is_new
     }
@@ -105,7 +105,7 @@ impl Local {
         let is_pause =
             self.keeps_intents_until().is_some() && self.now.since(self.intents.touched()) >= INTENT_IDLE;
         if is_pause && !std::mem::replace(&mut self.is_pause_saved, true) {
-            _ = (self.store.save_all(), self.sums.save_all());
+            _ = (self.metadata.save_all(), self.sums.save_all());
         }
     }
 
@@ -127,12 +127,14 @@ impl Local {
         let missing = self.marked_slots();
         loop {
             let more = self.intents.clear_idle(
-                &mut self.store,
+                &mut self.metadata,
                 &mut self.sums,
                 stable,
                 idle_before,
                 keep_max,
-                |store, blocks| missing.iter().flat_map(|slot| store.save_dirty(slot, blocks)).collect(),
+                |metadata, blocks| {
+                    missing.iter().flat_map(|slot| metadata.save_dirty(slot, blocks)).collect()
+                },
             );
             // A drain clears batch after batch, because the next primary would have to compare each region left set.
             if !drain || !more {
@@ -145,12 +147,12 @@ impl Local {
     /// no bit is cleared then [C1].
     #[inline]
     pub(crate) fn lacks_intent_room(&self, blocks: BlockRange) -> bool {
-        self.store.intent().count() >= u64::from(self.settings().intent_regions_max)
+        self.metadata.intent().count() >= u64::from(self.settings().intent_regions_max)
             && !self.sums.has_doubt()
-            && self.intents.new_regions(&self.store, blocks) > 0
+            && self.intents.new_regions(&self.metadata, blocks) > 0
     }
 
     pub(crate) fn intents_over_limit(&self) -> bool {
-        self.store.intent().count() > u64::from(self.settings().intent_regions_max)
+        self.metadata.intent().count() > u64::from(self.settings().intent_regions_max)
     }
 }

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `disk`, `flusher`, `range_lock`, `ids` | disk operations in flight, shared flushes, locks on blocks |
 //! | `ailment` | disk errors that may pass |
-//! | `meta_store`, `superblock` | the metadata, the order of its writes, and what the superblock records |
+//! | `metadata`, `superblock` | the metadata, the order of its writes, and what the superblock records |
 //! | `intent`, `marks`, `suspects` | the intent map and the dirty bitmaps |
 //! | `changes` | the store and the change map, which snapshots need |
 //! | `checksums` | turning checksums on and off, and reporting what they find |
@@ -23,7 +23,7 @@ pub(super) mod force;
 pub(super) mod ids;
 mod intent;
 pub(super) mod marks;
-pub(super) mod meta_store;
+pub(super) mod metadata;
 pub(super) mod range_lock;
 mod recent;
 mod sessions;
@@ -39,7 +39,7 @@ use self::disk::DiskBook;
 use self::flusher::Flusher;
 use self::force::PendingForce;
 use self::intent::IntentBook;
-use self::meta_store::MetaStore;
+use self::metadata::Metadata;
 use self::recent::Forgetting;
 use self::stop_phase::Stop;
 use self::suspects::Suspects;
@@ -76,7 +76,7 @@ pub(super) struct Local {
     /// that it still holds the content that it had as a member [R6].
     pub(super) opened_version: u64,
     pub(super) lease: Option<Lease>,
-    pub(super) store: MetaStore,
+    pub(super) metadata: Metadata,
     pub(super) intents: IntentBook,
     intent_keep: Duration,
     /// When a client's write last began.
@@ -149,10 +149,10 @@ impl Local {
         let has_rebooted = !same_os_boot && superblock.os_boot != 0;
         let is_reopened = superblock.member == Some(boot.me.incarnation);
         let notes = boot.image.notes.clone();
-        let mut store = MetaStore::new(boot.image);
-        let intents = IntentBook::new(&store);
+        let mut metadata = Metadata::new(boot.image);
+        let intents = IntentBook::new(&metadata);
         if boot.data_replaced && !mutated(Mutation::R15) {
-            store.change_superblock(|sb| {
+            metadata.change_superblock(|sb| {
                 sb.member = None;
                 sb.chain.clear();
                 // The content belongs to no epoch: if it is promoted by force, it shares nothing with the old lineage
@@ -163,8 +163,8 @@ impl Local {
                 sb.inconsistent = None;
             });
         }
-        let never_served = store.superblock().base == BaseContent::Zero;
-        let belongs = store.superblock().member.is_some();
+        let never_served = metadata.superblock().base == BaseContent::Zero;
+        let belongs = metadata.superblock().member.is_some();
         let mut local = Self {
             me: boot.me,
             os_boot: boot.os_boot,
@@ -175,7 +175,7 @@ impl Local {
             config_version: 0,
             opened_version: 0,
             lease: None,
-            store,
+            metadata,
             intents,
             intent_keep: boot.intent_keep,
             last_write: None,
@@ -228,22 +228,22 @@ impl Local {
 
     /// Marks what the last incarnation may have left unequal, and records this incarnation in the superblock.
     fn record_start(&mut self) {
-        for slot in self.store.slots() {
-            if self.store.dirty(slot).is_some_and(|b| !b.is_empty()) {
+        for slot in self.metadata.slots() {
+            if self.metadata.dirty(slot).is_some_and(|b| !b.is_empty()) {
                 self.suspects.suspect_all(slot);
             }
         }
         self.mark_intents_for_all();
         // The change map lacks the bits that were only in memory when the last incarnation ended [P9].
         if self.snapshot_store().is_some() && !mutated(Mutation::P9) {
-            self.store.mark_intents(CHANGE_SLOT);
+            self.metadata.mark_intents(CHANGE_SLOT);
         }
         // The clean mark is durably removed before the first data write: no data is written until the superblock
         // version of the first config or resync mark is durable, and that version includes this change. A doubtful
         // superblock is left as it is until it matches the committed config [R16].
-        if self.store.trust == SuperblockTrust::Sound {
+        if self.metadata.trust == SuperblockTrust::Sound {
             let me = self.me.incarnation;
-            self.config_version = self.store.change_superblock(|sb| {
+            self.config_version = self.metadata.change_superblock(|sb| {
                 sb.clean = None;
                 sb.current = me;
                 sb.chain.push(me);
@@ -262,13 +262,13 @@ impl Local {
             return;
         }
         if self.intents.touched() >= self.recorded {
-            self.store.rewrite_superblock();
+            self.metadata.rewrite_superblock();
         }
         self.recorded = self.now;
     }
 
     pub(super) fn pump_store(&mut self) {
-        while let Some(io) = self.store.poll_io() {
+        while let Some(io) = self.metadata.poll_io() {
             self.put_meta(io);
         }
     }
@@ -326,7 +326,7 @@ impl Local {
 
     /// True if both superblock copies record the current config, and the replica has grown to the config's size [R16].
     pub(super) fn config_durable(&self) -> bool {
-        let durable = mutated(Mutation::R16) || self.store.superblock_durable(self.config_version);
+        let durable = mutated(Mutation::R16) || self.metadata.superblock_durable(self.config_version);
         durable && !self.must_grow()
     }
 

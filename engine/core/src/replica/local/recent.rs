@@ -36,7 +36,7 @@ impl Local {
     /// Takes the next step towards an empty recent map.
     pub(crate) fn tick_recent(&mut self) {
         // Rewriting a doubtful superblock would make it look sound [R16].
-        if !self.stop.is_no() || self.failure.is_some() || self.store.trust != SuperblockTrust::Sound {
+        if !self.stop.is_no() || self.failure.is_some() || self.metadata.trust != SuperblockTrust::Sound {
             return;
         }
         if self.sums.has_recent_news() {
@@ -61,11 +61,11 @@ impl Local {
                 if sums.iter().all(|ticket| self.sums.redeemed(*ticket))
                     && data.is_none_or(|ticket| self.flusher.redeemed(ticket)) =>
             {
-                let seq = self.store.superblock().seq + 1;
-                self.forgetting.step = Step::Superblock { version: self.store.rewrite_superblock(), seq };
+                let seq = self.metadata.superblock().seq + 1;
+                self.forgetting.step = Step::Superblock { version: self.metadata.rewrite_superblock(), seq };
                 self.recorded = self.now;
             }
-            Step::Superblock { version, seq } if self.store.superblock_durable(*version) => {
+            Step::Superblock { version, seq } if self.metadata.superblock_durable(*version) => {
                 self.sums.forget_old(*seq);
                 self.forgetting.step = Step::Done;
             }

@@ -1,7 +1,7 @@
 //! The phases of a clean stop, which decide what each role may still begin. `../stop.rs` advances them.
 
 use super::flusher::FlushTicket;
-use super::meta_store::MetaTicket;
+use super::metadata::MetaTicket;
 use crate::replica::sums::SumsTicket;
 use crate::types::Nanos;
 

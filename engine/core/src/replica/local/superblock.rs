@@ -17,7 +17,7 @@ impl Local {
 
     /// True if this copy does not hold the lineage of the config yet.
     pub(super) fn begins_lineage(&self, config: &ConfigView) -> bool {
-        config.lineage != self.store.superblock().lineage
+        config.lineage != self.metadata.superblock().lineage
     }
 
     /// True if this copy does not hold the config's lineage yet, and that lineage began with the forced promotion of a
@@ -32,10 +32,10 @@ impl Local {
     /// what this replica knows about that other copy's differences. The marks are durable before anything happens in
     /// the new lineage, and therefore before any bit is cleared [R17].
     fn doubt_all_copies(&mut self) {
-        let runs = self.store.dirty_for_anyone();
-        for slot in self.store.slots() {
+        let runs = self.metadata.dirty_for_anyone();
+        for slot in self.metadata.slots() {
             let is_replica = slot != CHANGE_SLOT || self.snapshot_store().is_none();
-            let Some(bitmap) = self.store.dirty_mut(slot) else { continue };
+            let Some(bitmap) = self.metadata.dirty_mut(slot) else { continue };
             if !is_replica {
                 continue;
             }
@@ -44,8 +44,8 @@ impl Local {
             }
             self.suspects.suspect_all(slot);
         }
-        let tickets = self.store.save_all();
-        self.store.hold_superblock_until(tickets);
+        let tickets = self.metadata.save_all();
+        self.metadata.hold_superblock_until(tickets);
     }
 
     /// Records the config in the superblock if this incarnation is a member. Otherwise only resolves a doubtful
@@ -63,11 +63,11 @@ impl Local {
         self.belongs = true;
         let os_boot = self.os_boot;
         let slot = self.slot;
-        let doubtful = self.store.trust != SuperblockTrust::Sound;
+        let doubtful = self.metadata.trust != SuperblockTrust::Sound;
         // A config may arrive after a stop has set the clean mark. No data is written any more, so the mark stays.
         let stays_clean =
             !doubtful && self.failure.is_none() && matches!(self.stop, Stop::Marking { .. } | Stop::Done);
-        self.config_version = self.store.change_superblock(|sb| {
+        self.config_version = self.metadata.change_superblock(|sb| {
             sb.cluster = config.cluster;
             sb.epoch = config.epoch;
             sb.reign = config.reign;
@@ -85,15 +85,15 @@ impl Local {
                 .map(|mark| CleanMark { epoch: config.epoch, ..mark });
         });
         if doubtful {
-            self.store.trust = SuperblockTrust::Sound;
-            self.config_version = self.store.rewrite_superblock();
+            self.metadata.trust = SuperblockTrust::Sound;
+            self.config_version = self.metadata.rewrite_superblock();
         }
     }
 
     /// Records a new size of the volume or of its store. The change is not used before the superblock is durable.
     pub(crate) fn change_sizes(&mut self, change: impl FnOnce(&mut Superblock)) {
-        let doubtful = self.store.trust != SuperblockTrust::Sound;
-        self.config_version = self.store.change_superblock(|sb| {
+        let doubtful = self.metadata.trust != SuperblockTrust::Sound;
+        self.config_version = self.metadata.change_superblock(|sb| {
             change(sb);
             if doubtful {
                 // The doubtful superblock looks sound once it is rewritten. So erase what it records about the content,
@@ -106,33 +106,33 @@ impl Local {
             }
         });
         if doubtful {
-            self.store.trust = SuperblockTrust::Sound;
-            self.config_version = self.store.rewrite_superblock();
+            self.metadata.trust = SuperblockTrust::Sound;
+            self.config_version = self.metadata.rewrite_superblock();
         }
     }
 
     /// Trusts a doubtful superblock again if its epoch, reign, lineage and member incarnation match the committed
     /// config [R16].
     fn settle_doubt(&mut self, config: &ConfigView) {
-        if self.store.trust != SuperblockTrust::Doubtful {
+        if self.metadata.trust != SuperblockTrust::Doubtful {
             return;
         }
-        let superblock = self.store.superblock();
+        let superblock = self.metadata.superblock();
         let last = config.replica(self.me.node).and_then(|r| r.last_member);
         let matches = superblock.epoch == config.epoch
             && superblock.reign == config.reign
             && superblock.lineage == config.lineage
             && last.is_some_and(|run| continues(superblock, run));
         if matches {
-            self.store.trust = SuperblockTrust::Sound;
-            self.config_version = self.store.rewrite_superblock();
+            self.metadata.trust = SuperblockTrust::Sound;
+            self.config_version = self.metadata.rewrite_superblock();
         }
     }
 
     /// The incarnation under which this replica was last a member. If the superblock names several incarnations for its
     /// content, the incarnation that the config refers to is preferred.
     pub(crate) fn claimed_member(&self) -> Option<Incarnation> {
-        let superblock = self.store.superblock();
+        let superblock = self.metadata.superblock();
         let config = self.config.as_ref();
         let named = config.and_then(|c| c.member(self.me.node)).map(|m| m.incarnation);
         let last = config.and_then(|c| c.replica(self.me.node)).and_then(|r| r.last_member);
@@ -145,15 +145,15 @@ impl Local {
     }
 
     pub(crate) fn peer_report(&self) -> PeerReport {
-        let superblock = self.store.superblock();
+        let superblock = self.metadata.superblock();
         PeerReport {
-            trust: self.store.trust,
+            trust: self.metadata.trust,
             epoch: superblock.epoch,
             lineage: superblock.lineage,
             member: self.claimed_member(),
             base: superblock.base,
             inconsistent: superblock.inconsistent,
-            damaged_pages: self.store.damaged_pages,
+            damaged_pages: self.metadata.damaged_pages,
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskResult, Output};
 use crate::replica::local::Local;
 use crate::replica::local::disk::PrimaryIo;
-use crate::replica::local::meta_store::RUNS_MAX;
+use crate::replica::local::metadata::RUNS_MAX;
 use crate::types::{BlockSums, NodeId};
 use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
 

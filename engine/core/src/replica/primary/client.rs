@@ -308,7 +308,7 @@ impl Primary {
                 self.drop_range_lock(local, lock);
             }
             if op.intent {
-                local.intents.end(&local.store, op.blocks, op.last_seq, false);
+                local.intents.end(&local.metadata, op.blocks, op.last_seq, false);
             }
             op.release_buffers(local);
         }

@@ -48,9 +48,9 @@ impl Primary {
             Ok(other) => panic!("a search for holes completed with {other:?}"),
         };
         let missing = local.missing_slots();
-        let lacking: Vec<&PagedBitmap> = (local.store.slots().into_iter())
+        let lacking: Vec<&PagedBitmap> = (local.metadata.slots().into_iter())
             .filter(|slot| missing.contains(*slot))
-            .filter_map(|slot| local.store.dirty(slot).map(|bitmap| &bitmap.volume))
+            .filter_map(|slot| local.metadata.dirty(slot).map(|bitmap| &bitmap.volume))
             .collect();
         let states = States { blocks, found: &found, busy: &busy(self, blocks), lacking: &lacking, max };
         let offset = op.request.offset;

@@ -160,7 +160,7 @@ impl Primary {
     /// Asks for a background flush round, if that would let the intent bits of idle regions be cleared.
     pub(crate) fn tick_flush(&mut self, local: &mut Local) {
         self.tell_untold(local);
-        let unflushed = local.intents.wants_flush(&local.store, self.clearable, local.flush_before());
+        let unflushed = local.intents.wants_flush(&local.metadata, self.clearable, local.flush_before());
         self.flush_wanted |= unflushed && self.serving() && self.unequal.is_empty();
     }
 

@@ -93,7 +93,7 @@ impl Primary {
             Handover::Clearing { to, until } => {
                 self.clear_intents(local, true);
                 let busy = self.pending.is_some();
-                if (!local.store.intent().is_empty() && local.now < until) || busy {
+                if (!local.metadata.intent().is_empty() && local.now < until) || busy {
                     return;
                 }
                 self.handover = Handover::Proposed;

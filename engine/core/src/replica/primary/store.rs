@@ -4,7 +4,7 @@ use super::Primary;
 use crate::meta::coarse_runs;
 use crate::mutation::{Mutation, mutated};
 use crate::replica::local::Local;
-use crate::replica::local::meta_store::RUNS_MAX;
+use crate::replica::local::metadata::RUNS_MAX;
 use crate::types::{BlockRange, CHANGE_SLOT, Nanos, ProposalKind, STORE_START};
 use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
 
@@ -47,7 +47,7 @@ impl Primary {
 
     /// Gives a joiner the change map in place of its own [P11].
     pub(super) fn send_changes(&self, local: &mut Local, session: SessionId) {
-        let map = if local.snapshot_store().is_some() { local.store.dirty(CHANGE_SLOT) } else { None };
+        let map = if local.snapshot_store().is_some() { local.metadata.dirty(CHANGE_SLOT) } else { None };
         let Some(runs) = map.map(|map| map.coarse_runs(RUNS_MAX)) else { return };
         local.send_runs(session, self.reign, RunsKind::Changes, &[]);
         local.send_runs(session, self.reign, RunsKind::Dirty(CHANGE_SLOT), &runs);

@@ -23,7 +23,7 @@ impl Primary {
         // In any intent region, another replica may lack a write that is here, or hold a write that is not [R3].
         local.mark_intents_for_all();
         self.refresh_acks(local);
-        let regions = local.store.intent().count();
+        let regions = local.metadata.intent().count();
         local.event(Event::TookOver { reign, regions });
         for node in local.peers.keys().copied().collect::<Vec<NodeId>>() {
             if let Some(peer) = local.peers.get_mut(&node) {

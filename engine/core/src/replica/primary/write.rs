@@ -217,13 +217,13 @@ impl Primary {
             op.intent = true;
             if op.terms.reach == Reach::Here {
                 // Each further bit could make a resync copy wrong blocks of this disk.
-                local.intents.begin(&mut local.store, blocks, local.now);
+                local.intents.begin(&mut local.metadata, blocks, local.now);
             } else if local.intend_write(blocks) && blocks.end() <= local.geometry.blocks() {
                 // The ack set writes its intent bits while this replica writes its own.
                 self.send_to_acks(local, &PeerMsg::Intend { reign: self.reign, blocks });
             }
         }
-        local.intents.durable(&local.store, blocks) || mutated(Mutation::SendBeforeIntent)
+        local.intents.durable(&local.metadata, blocks) || mutated(Mutation::SendBeforeIntent)
     }
 
     /// True if this replica is the only member, or will be if the pending removal commits [R14].
@@ -404,7 +404,7 @@ impl Primary {
         let error = op.error;
         let durable = op.terms.durable;
         if intended {
-            local.intents.end(&local.store, blocks, last, false);
+            local.intents.end(&local.metadata, blocks, last, false);
         }
         if let Some(error) = error {
             self.finish(local, id, Err(error));

@@ -8,7 +8,7 @@ use super::Secondary;
 use crate::replica::io::Output;
 use crate::replica::local::Local;
 use crate::replica::local::flusher::FlushTicket;
-use crate::replica::local::meta_store::MetaTicket;
+use crate::replica::local::metadata::MetaTicket;
 use crate::types::{CHANGE_SLOT, Epoch, Member, Reign, ReplicaSlot, STORE_START, SuperblockTrust};
 use crate::wire::{BaseContent, InconsistentMark, PeerMsg, Run, RunsKind, SessionId, WriteSeq};
 
@@ -57,7 +57,7 @@ impl Secondary {
             return;
         }
         let mark = InconsistentMark { epoch, reign, source };
-        let version = local.store.change_superblock(|sb| {
+        let version = local.metadata.change_superblock(|sb| {
             sb.inconsistent = Some(mark);
             sb.clean = None;
             if everything {
@@ -70,8 +70,8 @@ impl Secondary {
         if everything {
             // The superblock no longer claims any content, so rewriting both copies makes even a doubtful superblock
             // sound.
-            local.store.trust = SuperblockTrust::Sound;
-            local.store.rewrite_superblock();
+            local.metadata.trust = SuperblockTrust::Sound;
+            local.metadata.rewrite_superblock();
         }
         self.joining.preparing = Some((session, reign, version, send_foreign));
     }
@@ -86,7 +86,7 @@ impl Secondary {
         self.pump_preparing(local);
         let Some(flush) = &self.joining.flush else { return };
         let ready =
-            local.flusher.redeemed(flush.data) && flush.bitmaps.iter().all(|t| local.store.redeemed(*t));
+            local.flusher.redeemed(flush.data) && flush.bitmaps.iter().all(|t| local.metadata.redeemed(*t));
         if ready {
             let session = flush.session;
             let reign = flush.reign;
@@ -101,12 +101,12 @@ impl Secondary {
         let Some((session, reign, version, foreign)) = self.joining.preparing else { return };
         // Accept no resync while a disk request has been in flight for longer than `disk_timeout` [R7].
         let overdue = local.disk.overdue(local.now, local.settings().disk_timeout);
-        if !local.store.superblock_durable(version) || overdue {
+        if !local.metadata.superblock_durable(version) || overdue {
             return;
         }
         self.joining.preparing = None;
         if foreign {
-            let runs = local.store.dirty_for_anyone();
+            let runs = local.metadata.dirty_for_anyone();
             local.send_runs(session, reign, RunsKind::Foreign, &runs);
         }
         local.send(session, PeerMsg::ResyncReady { reign });
@@ -120,7 +120,7 @@ impl Secondary {
         id: u64,
         through: WriteSeq,
     ) {
-        let bitmaps = local.store.save_all();
+        let bitmaps = local.metadata.save_all();
         let data = local.flusher.request();
         self.joining.through = Some(through);
         self.joining.flush = Some(JoinFlush { session, reign, id, data, bitmaps });
@@ -133,7 +133,7 @@ impl Secondary {
         let config = local.config.as_ref().expect("a member has a config");
         let slots: Vec<ReplicaSlot> = members.iter().filter_map(|m| config.slot(m.node)).collect();
         for slot in slots {
-            if let Some(bitmap) = local.store.dirty_mut(slot) {
+            if let Some(bitmap) = local.metadata.dirty_mut(slot) {
                 bitmap.clear_all();
                 local.suspects.clear(slot);
             }
@@ -164,7 +164,7 @@ impl Secondary {
         if slot == CHANGE_SLOT && local.snapshot_store().is_some() {
             return local.add_changes(runs);
         }
-        let Some(bitmap) = local.store.dirty_mut(slot) else { return };
+        let Some(bitmap) = local.metadata.dirty_mut(slot) else { return };
         runs.iter().for_each(|run| bitmap.set_range(run.start, run.count));
         local.suspects.suspect_all(slot);
     }

@@ -139,7 +139,7 @@ impl Secondary {
         match msg {
             PeerMsg::Intend { blocks, .. } if blocks.end() <= local.geometry.blocks() => {
                 local.intend_write(blocks);
-                local.intents.end(&local.store, blocks, None, false);
+                local.intents.end(&local.metadata, blocks, None, false);
             }
             PeerMsg::Write { seq, blocks, durable, missing, config, payload, .. } => {
                 mark_for(local, blocks, missing, config);
@@ -228,7 +228,7 @@ impl Secondary {
         if matches!(work, IncomingWork::Write { .. }) {
             local.intend_write(blocks);
         } else if work.needs_intent() {
-            local.intents.begin(&mut local.store, blocks, local.now);
+            local.intents.begin(&mut local.metadata, blocks, local.now);
         }
         let incoming =
             Incoming { session, reign, blocks, work, lock, granted, started: false, healed: Vec::new() };
@@ -254,7 +254,8 @@ impl Secondary {
     fn try_start(&mut self, local: &mut Local, id: IncomingId) {
         let superblock = local.config_durable();
         let incoming = self.incoming.get_mut(&id).expect("what waits to begin exists");
-        let covered = !incoming.work.needs_intent() || local.intents.durable(&local.store, incoming.blocks);
+        let covered =
+            !incoming.work.needs_intent() || local.intents.durable(&local.metadata, incoming.blocks);
         if incoming.started || !incoming.granted || !covered || !superblock {
             return;
         }
@@ -302,7 +303,7 @@ impl Secondary {
         let outside = !local.is_member();
         let answer = match work {
             IncomingWork::Write { seq, payload, durable } => {
-                local.intents.end(&local.store, blocks, same_reign.then_some(seq), outside);
+                local.intents.end(&local.metadata, blocks, same_reign.then_some(seq), outside);
                 local.release_payload(payload);
                 result?;
                 self.acknowledge(local, (session, reign), seq, durable);
@@ -310,7 +311,7 @@ impl Secondary {
             }
             IncomingWork::Copy { id, payload } => {
                 if !is_repair(id) {
-                    local.intents.end(&local.store, blocks, None, outside);
+                    local.intents.end(&local.metadata, blocks, None, outside);
                 }
                 local.release_payload(payload);
                 result?;
@@ -436,7 +437,7 @@ impl Secondary {
             let incoming = self.incoming.remove(&id).expect("what waits to begin exists");
             locks.push(incoming.lock);
             if incoming.work.needs_intent() {
-                local.intents.end(&local.store, incoming.blocks, None, false);
+                local.intents.end(&local.metadata, incoming.blocks, None, false);
             }
             match incoming.work {
                 IncomingWork::Write { payload, .. } | IncomingWork::Copy { payload, .. } => {
@@ -503,7 +504,7 @@ impl Secondary {
         self.confirmed = Some((session, reign));
         let report = local.peer_report();
         local.send(session, PeerMsg::Report { reign, report });
-        let runs = local.store.intent().coarse_runs(INTENT_RUNS_MAX);
+        let runs = local.metadata.intent().coarse_runs(INTENT_RUNS_MAX);
         local.send_runs(session, reign, RunsKind::Intent, &runs);
     }
 
@@ -575,7 +576,7 @@ fn mark_for(local: &mut Local, blocks: BlockRange, missing: SlotSet, config: Log
     }
     let newer = if local.config_index() > config { local.missing_slots() } else { SlotSet::default() };
     for slot in missing.union(newer).iter().filter(|slot| *slot != local.slot) {
-        if let Some(bitmap) = local.store.dirty_mut(slot) {
+        if let Some(bitmap) = local.metadata.dirty_mut(slot) {
             bitmap.set_range(blocks.start.0, blocks.count);
         }
     }
@@ -594,5 +595,5 @@ fn mark_copied(local: &mut Local, request: u64, blocks: BlockRange) {
 /// while its incarnation was about to join holds none. The primary may still ask such a copy for blocks during a read
 /// repair, and would mistake blank blocks for the content [R10, R20].
 fn holds_the_content(local: &Local) -> bool {
-    local.belongs || local.store.superblock().inconsistent.is_some()
+    local.belongs || local.metadata.superblock().inconsistent.is_some()
 }

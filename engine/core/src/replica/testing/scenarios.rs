@@ -195,7 +195,7 @@ fn r3_intent_regions_are_marked_for_all_others_at_start_and_at_promotion() {
     world.crash(node(2));
     world.crash(node(1));
     world.start(node(1));
-    let dirty = world.replica(node(1)).local.store.dirty(ReplicaSlot(1)).unwrap().count();
+    let dirty = world.replica(node(1)).local.metadata.dirty(ReplicaSlot(1)).unwrap().count();
     assert_eq!(dirty, 16, "the region of block 17, whole");
     world.converge();
 }
@@ -226,7 +226,7 @@ fn r12_secondaries_mark_the_removed_one_and_a_joiner_gets_the_bitmaps() {
     }
     world.run(3);
     let dirty = |w: &mut World, at: u64| {
-        let bitmap = w.replica(node(at)).local.store.dirty(ReplicaSlot(2)).unwrap();
+        let bitmap = w.replica(node(at)).local.metadata.dirty(ReplicaSlot(2)).unwrap();
         [1, 2, 40].iter().all(|b| bitmap.get(*b))
     };
     assert!(dirty(&mut world, 1) && dirty(&mut world, 2), "both know what node 3 lacks");
@@ -262,7 +262,7 @@ fn r5_intents_go_only_when_all_have_flushed_and_the_bitmaps_are_durable() {
     world.crash(node(1));
     world.start(node(1));
     assert!(
-        world.replica(node(1)).local.store.dirty(ReplicaSlot(1)).unwrap().get(33),
+        world.replica(node(1)).local.metadata.dirty(ReplicaSlot(1)).unwrap().get(33),
         "the dirty bit was durable"
     );
     world.converge();

@@ -10,7 +10,7 @@ use super::{Options, World, node};
 const BLOCKS: u64 = 64 * 256;
 
 fn lacking(world: &mut World) -> u64 {
-    world.replica(node(1)).local.store.dirty(ReplicaSlot(1)).unwrap().count()
+    world.replica(node(1)).local.metadata.dirty(ReplicaSlot(1)).unwrap().count()
 }
 
 /// Runs one tick in which `reads` client reads exceed the budget. Returns how many blocks the resync copied meanwhile.

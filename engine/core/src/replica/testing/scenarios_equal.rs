@@ -137,7 +137,7 @@ fn r12_what_makes_a_member_equal_is_marked_for_the_missing() {
     assert_eq!(world.nodes[&node(3)].disk.data[30], tag);
     assert_eq!(intents(&mut world, 3), 0);
     // Node 3 got the block only after node 4 was removed, and must still mark it as dirty for node 4.
-    assert!(world.replica(node(3)).local.store.dirty(ReplicaSlot(3)).unwrap().get(DIFFERS));
+    assert!(world.replica(node(3)).local.metadata.dirty(ReplicaSlot(3)).unwrap().get(DIFFERS));
     world.converge();
 }
 

@@ -178,7 +178,7 @@ fn r12_whoever_is_added_before_a_member_has_grown_lacks_the_new_space_too() {
     world.start(node(1));
     assert_eq!(world.replica(node(1)).geometry().blocks(), 64);
     assert_eq!(served_again(&mut world), node(1));
-    assert_eq!(world.replica(node(1)).local.store.dirty(slot).unwrap().count(), MORE);
+    assert_eq!(world.replica(node(1)).local.metadata.dirty(slot).unwrap().count(), MORE);
 }
 
 #[test]

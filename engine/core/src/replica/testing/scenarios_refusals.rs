@@ -127,7 +127,7 @@ fn r12_a_bitmap_that_does_not_fit_the_volume_ends_the_session() {
         assert_eq!((*closed, &**reason), (session, "a bitmap names blocks outside the volume"));
     }
     // Not even the valid run before the invalid run was applied.
-    assert!(!world.replica(node(2)).local.store.dirty(ReplicaSlot(2)).unwrap().get(5));
+    assert!(!world.replica(node(2)).local.metadata.dirty(ReplicaSlot(2)).unwrap().get(5));
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn take_out(world: &mut World, id: u64) -> Node {
 }
 
 fn lacking(world: &mut World, at: u64, slot: u8) -> u64 {
-    world.replica(node(at)).local.store.dirty(ReplicaSlot(slot)).unwrap().count()
+    world.replica(node(at)).local.metadata.dirty(ReplicaSlot(slot)).unwrap().count()
 }
 
 fn blocks(world: &World) -> u64 {
@@ -155,7 +155,7 @@ fn r10_r12_a_replica_of_earlier_times_in_another_slot_is_compared_as_a_whole() {
     world.run(20);
     world.write(node(2), 9, false);
     world.run(4);
-    assert!(world.replica(node(2)).local.store.dirty(ReplicaSlot(1)).unwrap().get(9));
+    assert!(world.replica(node(2)).local.metadata.dirty(ReplicaSlot(1)).unwrap().get(9));
     world.converge();
 }
 

@@ -54,11 +54,11 @@ fn return_all(world: &mut World) {
 }
 
 fn dirty(world: &mut World, at: u64, of: u8, block: u64) -> bool {
-    world.replica(node(at)).local.store.dirty(ReplicaSlot(of)).unwrap().get(block)
+    world.replica(node(at)).local.metadata.dirty(ReplicaSlot(of)).unwrap().get(block)
 }
 
 fn dirty_count(world: &mut World, at: u64, of: u8) -> u64 {
-    world.replica(node(at)).local.store.dirty(ReplicaSlot(of)).unwrap().count()
+    world.replica(node(at)).local.metadata.dirty(ReplicaSlot(of)).unwrap().count()
 }
 
 fn intents(world: &mut World, at: u64) -> u64 {

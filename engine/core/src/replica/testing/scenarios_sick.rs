@@ -24,7 +24,7 @@ fn is_member(world: &World, id: u64) -> bool {
 }
 
 fn lacks(world: &mut World, block: u64) -> bool {
-    world.replica(node(1)).local.store.dirty(ReplicaSlot(1)).unwrap().get(block)
+    world.replica(node(1)).local.metadata.dirty(ReplicaSlot(1)).unwrap().get(block)
 }
 
 /// A world in which node 2 missed writes to `blocks`, and its resync has just sent the first message of `kind`.

@@ -197,7 +197,7 @@ fn a_config_that_arrives_while_the_clean_mark_is_written_leaves_the_mark() {
     world.nodes.get_mut(&node(2)).unwrap().hangs.push(Hang::Meta(0, 8192));
     stop(&mut world, 2);
     ticks_until(&mut world, |w| {
-        w.nodes[&node(2)].replica.as_ref().unwrap().local.store.superblock().clean.is_some()
+        w.nodes[&node(2)].replica.as_ref().unwrap().local.metadata.superblock().clean.is_some()
     });
     world.config.epoch.0 += 1;
     world.config.index.0 += 1;

@@ -8,10 +8,10 @@ async fn r30_a_copy_of_a_running_leader_is_refused_and_the_leader_stays() {
     let id = g.leader();
     let mut options = g.options(id);
     for file in ["control.redb", "boot"] {
-        let store = g.node(id).inner().store().unwrap();
+        let database = g.node(id).inner().database().unwrap();
         let path = options.dir.join(file);
-        // Read the file on the store's thread, so that no write is half done.
-        let bytes = store.run(move |_| Ok(std::fs::read(path).unwrap())).await.unwrap();
+        // Read the file on the database's thread, so that no write is half done.
+        let bytes = database.run(move |_| Ok(std::fs::read(path).unwrap())).await.unwrap();
         std::fs::write(g.dirs[3].path().join(file), bytes).unwrap();
     }
     options.dir = g.dirs[3].path().into();
@@ -37,7 +37,7 @@ async fn r30_a_leader_does_not_lead_on_after_its_start() {
         g.kill(id).await;
     }
     g.start(leader).await;
-    let vote = g.node(leader).inner().store().unwrap().vote();
+    let vote = g.node(leader).inner().database().unwrap().vote();
     assert!(!vote.is_committed(), "{vote}");
     g.kill(leader).await;
 }

@@ -13,13 +13,15 @@ async fn register_as_first_release(g: &Group, state: &ClusterState) -> ReplyBody
     let me = &state.nodes[&NodeId(2)];
     let run = g.node(2).incarnation();
     let incarnation = Incarnation { boot: run.boot + 1, ..run };
-    let from = Sender { cluster: state.cluster, node: me.id, store: me.store, incarnation };
+    let from = Sender { cluster: state.cluster, node: me.id, database: me.database, incarnation };
     let request = RequestId { node: me.id, incarnation, volume: None, number: 1 };
     let op = ClusterOp::Register { node: me.id, incarnation, os_boot: 1, addrs: me.addrs.clone() };
     let leader = &state.nodes[&NodeId(g.leader())];
     let body = RequestBody::Submit(Command::new(request, op));
     let mut stream = TcpStream::connect(&leader.addrs.control).await.unwrap();
-    write_frame(&mut stream, &RpcRequest { from, to: Some((leader.id, leader.store)), body }).await.unwrap();
+    write_frame(&mut stream, &RpcRequest { from, to: Some((leader.id, leader.database)), body })
+        .await
+        .unwrap();
     read_frame::<RpcReply>(&mut stream).await.unwrap().unwrap().unwrap().body
 }
 

@@ -6,7 +6,7 @@ use blkrepl_cluster::codec;
 use openraft::{EntryPayload, Membership};
 
 use super::*;
-use crate::store::open_uncounted;
+use crate::database::open_uncounted;
 use crate::type_config::{Entry, LogId};
 
 /// The leader was making one other node the only voter, and the third node is gone for good. Only the leader has the

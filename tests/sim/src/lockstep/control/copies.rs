@@ -1,4 +1,4 @@
-//! Machines that are restored or cloned, and nodes that rejoin with a new store [R13, R30].
+//! Machines that are restored or cloned, and nodes that rejoin with a new database [R13, R30].
 //!
 //! A copy is taken at any moment. It starts in a calm: all nodes run, and reach each other for some seconds. What a
 //! copy can do while it reaches only some of them is written out in `restored.rs`, and in docs/how-to/operations.md.
@@ -15,7 +15,7 @@ const CALM: Time = 3 * S;
 /// What a node says that was found out.
 const REFUSED: &str = "rolled back or copied";
 
-/// The state of a run in which machines are restored or cloned, and nodes rejoin with a new store.
+/// The state of a run in which machines are restored or cloned, and nodes rejoin with a new database.
 pub(super) struct Copies {
     /// An outcast rejoins; else it is removed, and a new node joins.
     pub(super) rejoins: bool,
@@ -23,7 +23,7 @@ pub(super) struct Copies {
     backup: Option<(u64, Image)>,
     /// The node that was restored. It is refused, or catches up.
     restored: Option<u64>,
-    /// The outcast has its new store.
+    /// The outcast has its new database.
     prepared: bool,
     rejoined: bool,
 }
@@ -33,8 +33,8 @@ impl Copies {
         Self { rejoins, calm_until: 0, backup: None, restored: None, prepared: false, rejoined: false }
     }
 
-    /// One store of a run is lost at most.
-    pub(super) fn has_lost_a_store(&self) -> bool {
+    /// One database of a run is lost at most.
+    pub(super) fn has_lost_a_database(&self) -> bool {
         self.restored.is_some() || self.prepared
     }
 
@@ -72,7 +72,7 @@ impl World<'_> {
             self.copies.backup = Some((id, self.cluster.machines[&id].disk.image()));
             return;
         };
-        if self.copies.has_lost_a_store() || !self.calm() {
+        if self.copies.has_lost_a_database() || !self.calm() {
             return;
         }
         self.say(&format!("n{id} is restored"));
@@ -117,7 +117,7 @@ impl World<'_> {
         }
     }
 
-    /// No clone outlasts its calm; an outcast whose new store is admitted is none any more.
+    /// No clone outlasts its calm; an outcast whose new database is admitted is none any more.
     pub(super) fn watch_copies(&mut self) -> Result<(), Broken> {
         let is_late = self.cluster.now.get() + S > self.copies.calm_until;
         if let Some((id, _)) = self.cluster.machines.range(CLONES..).next()
@@ -129,10 +129,10 @@ impl World<'_> {
         if !self.copies.is_rejoining() {
             return Ok(());
         }
-        let store = self.cluster.machines[&id].store;
+        let database = self.cluster.machines[&id].database;
         let is_admitted = |state: &ClusterState| {
             state.retired.contains(&NodeId(id))
-                || state.nodes.get(&NodeId(id)).is_some_and(|n| n.store == store)
+                || state.nodes.get(&NodeId(id)).is_some_and(|n| n.database == database)
         };
         if self.cluster.ups().any(|(m, up)| m.id != id && is_admitted(&up.state.borrow())) {
             self.outcast = None;
@@ -142,7 +142,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The next step by which the outcast rejoins: a token, a new store, its admission.
+    /// The next step by which the outcast rejoins: a token, a new database, its admission.
     pub(super) fn rejoin(&mut self, at: u64, state: &ClusterState, node: NodeId) {
         let cluster = if state.level >= Level::REJOINING { state.cluster } else { None };
         let Some(cluster) = cluster else { return };
@@ -168,7 +168,7 @@ impl World<'_> {
             self.later(delay, Todo::Start(id));
         }
         let addrs = NodeAddrs { control: addr_of(id), ..NodeAddrs::default() };
-        let store = self.cluster.machines[&id].store;
-        self.submit(at, "admit again", ClusterOp::Admit { node, key, store, addrs, public_key: None });
+        let database = self.cluster.machines[&id].database;
+        self.submit(at, "admit again", ClusterOp::Admit { node, key, database, addrs, public_key: None });
     }
 }

@@ -4,7 +4,7 @@
 //! A run has two parts. First faults come, and [`Checks`] must hold after every event. Then all faults end, every
 //! node is started, and within a bounded time there must be a leader, registrations, and a primary that serves.
 //! Every disk failure here is one that a node may survive or die of; what no node survives is not injected: at
-//! most one store of three is lost or rolled back.
+//! most one database of three is lost or rolled back.
 
 mod copies;
 mod operator;
@@ -139,7 +139,7 @@ struct World<'t> {
     /// Runs of processes, so that answers of an earlier one are dropped.
     runs: BTreeMap<u64, u64>,
     answers: Answers,
-    /// The node whose store was lost or rolled back.
+    /// The node whose database was lost or rolled back.
     outcast: Option<u64>,
     /// The same, and the newest run that it had before.
     outcast_run: Option<(u64, u64)>,
@@ -558,7 +558,9 @@ impl<'t> World<'t> {
                     self.later(long, Todo::Well(id));
                 }
             }
-            Fault::StoreLost | Fault::StoreRolledBack | Fault::Recovered => self.lose_store(fault, id),
+            Fault::DatabaseLost | Fault::DatabaseRolledBack | Fault::Recovered => {
+                self.lose_database(fault, id)
+            }
             Fault::Restored => self.restore(id),
             Fault::Cloned => self.clone_node(id),
         }
@@ -589,19 +591,19 @@ impl<'t> World<'t> {
         self.restart_later(id);
     }
 
-    /// A store is replaced by an empty one, or by an older copy of itself, or becomes that of another cluster: the
+    /// A database is replaced by an empty one, or by an older copy of itself, or becomes that of another cluster: the
     /// node is out [R13, R19]. One of three, so that a quorum is left.
-    fn lose_store(&mut self, fault: Fault, id: u64) {
+    fn lose_database(&mut self, fault: Fault, id: u64) {
         let founded = self.cluster.ups().all(|(_, up)| up.state.borrow().volumes.contains_key(&VOL));
         if self.outcast.is_some_and(|out| out != id) || !founded || self.cluster.ups().count() < 3 {
             return;
         }
-        if self.outcast.is_some() || self.copies.has_lost_a_store() {
+        if self.outcast.is_some() || self.copies.has_lost_a_database() {
             return;
         }
         let boot = self.member(id).map_or(0, |m| m.incarnation.boot);
         match (fault, self.image.take()) {
-            (Fault::StoreLost, image) => {
+            (Fault::DatabaseLost, image) => {
                 self.image = image;
                 self.kill(id, true);
                 self.cluster.replace_disk(id);

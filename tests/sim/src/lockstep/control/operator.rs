@@ -164,7 +164,7 @@ impl World<'_> {
                 ClusterOp::Invite { name, kind: NodeKind::Data, key, now: 0, expires: 1, vote_only: false };
             return self.submit(at, "invite", op);
         };
-        // With the store that it has now and an unused token, it would be a new node and no outcast.
+        // With the database that it has now and an unused token, it would be a new node and no outcast.
         if self.outcast == Some(id.0) {
             return;
         }
@@ -178,8 +178,8 @@ impl World<'_> {
             self.later(delay, Todo::Stub(id.0));
         }
         let addrs = NodeAddrs { control: addr_of(id.0), ..NodeAddrs::default() };
-        let store = self.cluster.machines[&id.0].store;
-        self.submit(at, "admit", ClusterOp::Admit { node: id, key, store, addrs, public_key: None });
+        let database = self.cluster.machines[&id.0].database;
+        self.submit(at, "admit", ClusterOp::Admit { node: id, key, database, addrs, public_key: None });
     }
 
     /// A further node comes, one is serviced, or one without a replica goes for good.

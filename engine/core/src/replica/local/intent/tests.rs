@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::super::meta_store::tests::Rig;
+use super::super::metadata::tests::Rig;
 use super::*;
 use crate::types::ReplicaSlot;
 
@@ -104,7 +104,7 @@ fn regions_of(blocks: BlockRange) -> BTreeSet<u64> {
 impl Model {
     fn new() -> Self {
         let rig = Rig::new(geometry(), &SLOTS);
-        let book = IntentBook::new(&rig.store);
+        let book = IntentBook::new(&rig.metadata);
         let set = BTreeMap::new();
         let writes = Vec::new();
         let lacking = Default::default();
@@ -112,15 +112,15 @@ impl Model {
     }
 
     fn mark(&mut self, slot: usize, blocks: BlockRange) {
-        self.rig.store.dirty_mut(SLOTS[slot]).unwrap().set_range(blocks.start.0, blocks.count);
+        self.rig.metadata.dirty_mut(SLOTS[slot]).unwrap().set_range(blocks.start.0, blocks.count);
         self.lacking[slot].extend(blocks.iter().map(|block| block.0));
     }
 
     fn mark_set(&mut self, slot: usize) {
-        for region in self.rig.store.intent_regions().collect::<Vec<_>>() {
+        for region in self.rig.metadata.intent_regions().collect::<Vec<_>>() {
             let blocks = geometry().blocks_of_region(region);
-            self.rig.store.dirty_mut(SLOTS[slot]).unwrap().set_range(blocks.start.0, blocks.count);
-            if self.book.durable(&self.rig.store, blocks) {
+            self.rig.metadata.dirty_mut(SLOTS[slot]).unwrap().set_range(blocks.start.0, blocks.count);
+            if self.book.durable(&self.rig.metadata, blocks) {
                 self.lacking[slot].extend(blocks.iter().map(|block| block.0));
             }
         }
@@ -129,8 +129,8 @@ impl Model {
 
     fn begin(&mut self, blocks: BlockRange) {
         let new = regions_of(blocks).into_iter().filter(|r| !self.set.contains_key(r)).count();
-        assert_eq!(self.book.new_regions(&self.rig.store, blocks), new);
-        self.book.begin(&mut self.rig.store, blocks, Nanos(self.now));
+        assert_eq!(self.book.new_regions(&self.rig.metadata, blocks), new);
+        self.book.begin(&mut self.rig.metadata, blocks, Nanos(self.now));
         self.begun = self.now;
         for region in regions_of(blocks) {
             let seen = self.set.entry(region).or_default();
@@ -142,7 +142,7 @@ impl Model {
 
     fn launch(&mut self, at: usize) {
         let blocks = self.writes[at].blocks;
-        if self.book.durable(&self.rig.store, blocks) {
+        if self.book.durable(&self.rig.metadata, blocks) {
             self.writes[at].launched = true;
             self.mark(0, blocks);
             self.mark(1, blocks);
@@ -153,7 +153,7 @@ impl Model {
         let Write { blocks, launched } = self.writes.remove(at);
         self.seq += u64::from(launched);
         let written = (launched && here).then_some(self.seq);
-        self.book.end(&self.rig.store, blocks, written.map(WriteSeq), outside);
+        self.book.end(&self.rig.metadata, blocks, written.map(WriteSeq), outside);
         for region in regions_of(blocks) {
             let seen = self.set.get_mut(&region).unwrap();
             seen.in_flight -= 1;
@@ -171,7 +171,7 @@ impl Model {
         let excess = self.set.len().saturating_sub(keep);
         let all_may_go = self.set.values().all(|seen| seen.may_go(stable));
         let all_idle = self.begun <= idle_before;
-        let wants = self.book.wants_flush(&self.rig.store, stable.map(WriteSeq), Nanos(idle_before));
+        let wants = self.book.wants_flush(&self.rig.metadata, stable.map(WriteSeq), Nanos(idle_before));
         assert!(!wants || !all_may_go || self.seq > stable.unwrap_or(0), "a flush for what is stable");
         // A flush cannot free regions that were written while the replica was outside the in-sync set.
         let waits = |seen: &Seen| !seen.may_go(stable) && seen.in_flight == 0 && !seen.outside;
@@ -179,15 +179,20 @@ impl Model {
         assert!(wants || !all_idle || !unflushed, "nothing is flushed, and nothing can go");
         // `free`: no metadata write is outstanding, so `clear_idle` has no ticket to wait for.
         let free = self.rig.flights.is_empty()
-            && self.rig.store.intent().volume.unsaved_groups().next().is_none()
-            && SLOTS.iter().all(|slot| !self.rig.store.dirty(*slot).unwrap().volume.has_unsaved_sets(0));
-        let store = &mut self.rig.store;
+            && self.rig.metadata.intent().volume.unsaved_groups().next().is_none()
+            && SLOTS.iter().all(|slot| !self.rig.metadata.dirty(*slot).unwrap().volume.has_unsaved_sets(0));
+        let metadata = &mut self.rig.metadata;
         let before = Nanos(idle_before);
         let mut sums = Sums::new(Default::default(), before);
-        self.book.clear_idle(store, &mut sums, stable.map(WriteSeq), before, keep as u64, |store, blocks| {
-            SLOTS.iter().flat_map(|slot| store.save_dirty(*slot, blocks)).collect()
-        });
-        let left: BTreeSet<u64> = self.rig.store.intent_regions().map(|r| r.0).collect();
+        self.book.clear_idle(
+            metadata,
+            &mut sums,
+            stable.map(WriteSeq),
+            before,
+            keep as u64,
+            |metadata, blocks| SLOTS.iter().flat_map(|slot| metadata.save_dirty(*slot, blocks)).collect(),
+        );
+        let left: BTreeSet<u64> = self.rig.metadata.intent_regions().map(|r| r.0).collect();
         let gone = self.set.iter().filter(|(region, _)| !left.contains(region)).map(|(_, seen)| seen);
         assert!(gone.clone().all(|seen| seen.may_go(stable)));
         assert!(gone.clone().filter(|seen| !is_idle(seen)).count() <= excess);
@@ -199,12 +204,12 @@ impl Model {
     /// Crashes and restarts: reloads the metadata, and marks every set region as dirty for all other replicas [R3].
     fn crash(&mut self, lands: u8) {
         self.rig.restart(|at| lands & (1 << (at % 8)) != 0);
-        self.book = IntentBook::new(&self.rig.store);
+        self.book = IntentBook::new(&self.rig.metadata);
         self.writes.clear();
         self.seq = 0;
         self.begun = 0;
         self.set = BTreeMap::new();
-        self.set.extend(self.rig.store.intent_regions().map(|r| (r.0, Seen::default())));
+        self.set.extend(self.rig.metadata.intent_regions().map(|r| (r.0, Seen::default())));
         self.mark_set(0);
         self.mark_set(1);
     }
@@ -219,7 +224,7 @@ impl Model {
                 self.end(at.index(self.writes.len()), here, outside);
             }
             Step::Settle(slot, start, count) => {
-                self.rig.store.dirty_mut(SLOTS[slot]).unwrap().clear_range(start, count);
+                self.rig.metadata.dirty_mut(SLOTS[slot]).unwrap().clear_range(start, count);
                 self.lacking[slot].retain(|block| !(start..start + count).contains(block));
             }
             Step::MarkSet(slot) => self.mark_set(slot),
@@ -249,8 +254,8 @@ impl Model {
 
     fn check(&self) {
         let disk = self.rig.read();
-        assert!(self.book.is_consistent(&self.rig.store));
-        assert_eq!(self.rig.store.intent_regions().map(|r| r.0).collect::<Vec<_>>(), self.keys());
+        assert!(self.book.is_consistent(&self.rig.metadata));
+        assert_eq!(self.rig.metadata.intent_regions().map(|r| r.0).collect::<Vec<_>>(), self.keys());
         // The intent bits of every launched write are on disk (design invariant 5).
         for write in self.writes.iter().filter(|w| w.launched) {
             for region in regions_of(write.blocks) {
@@ -275,21 +280,21 @@ impl Model {
 fn a_region_that_shares_the_counter_of_a_busy_one_keeps_no_other_bit_set() {
     let far = PLACES as u64;
     let mut rig = Rig::new(Geometry::new((far + 1) * PER * 4096, 4096, 65_536).unwrap(), &SLOTS);
-    let mut book = IntentBook::new(&rig.store);
+    let mut book = IntentBook::new(&rig.metadata);
     let mut sums = Sums::new(Default::default(), Nanos(0));
-    book.begin(&mut rig.store, BlockRange::between(0, 1), Nanos(0));
+    book.begin(&mut rig.metadata, BlockRange::between(0, 1), Nanos(0));
     for region in [far, 1] {
         let blocks = BlockRange::between(region * PER, region * PER + 1);
-        book.begin(&mut rig.store, blocks, Nanos(0));
+        book.begin(&mut rig.metadata, blocks, Nanos(0));
         rig.settle();
-        book.end(&rig.store, blocks, None, false);
+        book.end(&rig.metadata, blocks, None, false);
         for _ in 0..2 {
-            book.clear_idle(&mut rig.store, &mut sums, Some(WriteSeq(0)), Nanos(1), u64::MAX, |_, _| {
+            book.clear_idle(&mut rig.metadata, &mut sums, Some(WriteSeq(0)), Nanos(1), u64::MAX, |_, _| {
                 Vec::new()
             });
         }
     }
-    assert_eq!(Vec::from_iter(rig.store.intent_regions().map(|region| region.0)), [0, far]);
+    assert_eq!(Vec::from_iter(rig.metadata.intent_regions().map(|region| region.0)), [0, far]);
 }
 
 proptest! {

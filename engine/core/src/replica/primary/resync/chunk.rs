@@ -56,7 +56,7 @@ impl ResyncTarget {
     /// The first run in `from..end`, at most a chunk long, that the target lacks and that no chunk or live write
     /// covers.
     fn lacking_run(&self, local: &Local, mut from: u64, end: u64) -> Option<BlockRange> {
-        let bitmap = local.store.dirty(self.slot)?;
+        let bitmap = local.metadata.dirty(self.slot)?;
         let start = loop {
             let block = bitmap.next_set(from).filter(|block| *block < end)?;
             if let Some(chunk) = self.walker.chunks.values().find(|c| c.range.contains(BlockIndex(block))) {
@@ -164,7 +164,7 @@ impl Primary {
         // The target may be gone: the chunks of a dropped target release their locks one by one, which may grant a lock
         // to another of these chunks. Ignore such a grant.
         let Some(target) = self.targets.get_mut(&node) else { return };
-        let bitmap = local.store.dirty(target.slot).expect("a target has a bitmap");
+        let bitmap = local.metadata.dirty(target.slot).expect("a target has a bitmap");
         let chunk = target.walker.chunks.get_mut(&id).expect("a chunk that has ended waits for no lock");
         debug_assert!(!chunk.granted, "a chunk is granted its range lock twice");
         chunk.granted = true;
@@ -434,7 +434,7 @@ impl Primary {
         }
         target.count_progress(blocks.count * block_size, brought);
         let slot = target.slot;
-        if let Some(bitmap) = local.store.dirty_mut(slot) {
+        if let Some(bitmap) = local.metadata.dirty_mut(slot) {
             bitmap.clear_range(blocks.start.0, blocks.count);
         }
         self.more_equal = true;

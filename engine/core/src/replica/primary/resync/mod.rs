@@ -257,7 +257,7 @@ impl ResyncTarget {
     /// Reports unreadable blocks that keep a running resync from finishing.
     pub(crate) fn obstacle(&self, local: &Local) -> Option<ResyncWait> {
         let blocks = self.unreadable?;
-        let bitmap = local.store.dirty(self.slot)?;
+        let bitmap = local.metadata.dirty(self.slot)?;
         let block = bitmap.next_set(blocks.start.0).filter(|block| *block < blocks.end())?;
         let size = u64::from(local.geometry.block_size());
         let len = (blocks.end() - block) * size;
@@ -383,7 +383,7 @@ impl Primary {
         let incarnation = peer.session.expect("a target has a session").incarnation;
         let geometry = local.geometry;
         let goes_on = member && self.serving();
-        let mut intents = local.store.intent().clone();
+        let mut intents = local.metadata.intent().clone();
         if goes_on {
             intents.clear_all();
         } else {
@@ -391,7 +391,7 @@ impl Primary {
         }
         let mut compare = local.suspects.of(slot);
         compare.add(&intents);
-        let bitmap = local.store.dirty_mut(slot).expect("every other replica of the config has a bitmap");
+        let bitmap = local.metadata.dirty_mut(slot).expect("every other replica of the config has a bitmap");
         if everything {
             bitmap.set_all();
         }
@@ -446,7 +446,7 @@ impl Primary {
         if foreign.is_empty() {
             return;
         }
-        let bitmap = local.store.dirty_mut(slot).expect("every other replica of the config has a bitmap");
+        let bitmap = local.metadata.dirty_mut(slot).expect("every other replica of the config has a bitmap");
         let mut count = 0;
         for run in foreign.iter().filter(|r| r.start < blocks) {
             let len = run.count.min(blocks - run.start);
@@ -482,7 +482,7 @@ impl Primary {
         target.unanswered.insert(seq, (blocks, now));
         target.unanswered_bytes += bytes;
         // Track only the dirty blocks of the write: few for a member, all for a replica outside the in-sync set.
-        let lacking = local.store.dirty(target.slot);
+        let lacking = local.metadata.dirty(target.slot);
         for block in blocks.iter().filter(|block| lacking.is_some_and(|bitmap| bitmap.get(block.0))) {
             target.live.insert(block.0, seq);
         }
@@ -492,7 +492,7 @@ impl Primary {
     /// was acknowledged for that block, so it must have this write before it joins [R4].
     pub(super) fn joiners_need(&mut self, local: &Local, seq: WriteSeq, blocks: BlockRange) {
         for target in self.targets.values_mut().filter(|t| t.phase == TargetPhase::Draining) {
-            let Some(bitmap) = local.store.dirty(target.slot) else { continue };
+            let Some(bitmap) = local.metadata.dirty(target.slot) else { continue };
             if blocks.iter().any(|block| bitmap.get(block.0) && !target.live.contains_key(&block.0)) {
                 target.joins_after = seq;
             }
@@ -531,7 +531,7 @@ impl Primary {
         let slot = target.slot;
         for block in newest {
             target.live.remove(&block);
-            if let Some(bitmap) = local.store.dirty_mut(slot) {
+            if let Some(bitmap) = local.metadata.dirty_mut(slot) {
                 bitmap.clear(block);
             }
         }
@@ -541,7 +541,7 @@ impl Primary {
     /// Advances a target through the phases of a join [R4].
     fn pump_phase(&mut self, local: &mut Local, node: NodeId) {
         let target = self.targets.get(&node).expect("a replica in resync is a target");
-        let dirty = local.store.dirty(target.slot).map_or(0, SplitBitmap::count);
+        let dirty = local.metadata.dirty(target.slot).map_or(0, SplitBitmap::count);
         let last = self.last_seq();
         let under_way = if target.member { 0 } else { target.live.len() as u64 };
         let brought = target.walker.chunks.is_empty() && dirty == under_way;
@@ -604,7 +604,7 @@ impl Primary {
         let joiner = local.peers.get(&node).map(|p| p.slot);
         let wanted = |s: &ReplicaSlot| Some(*s) != joiner && !mutated(Mutation::R12);
         for slot in local.missing_slots().iter().filter(wanted) {
-            let runs = local.store.dirty_runs(slot);
+            let runs = local.metadata.dirty_runs(slot);
             local.send_runs(session, reign, RunsKind::Dirty(slot), &runs);
         }
         self.send_changes(local, session);

@@ -25,7 +25,7 @@ impl Local {
     pub(super) fn lacks_nothing(&self, node: NodeId, scope: &ResyncScope) -> bool {
         matches!(scope, ResyncScope::Known { .. })
             && self.dirty_bytes(node) == 0
-            && self.store.intent().is_empty()
+            && self.metadata.intent().is_empty()
             && self.peers[&node].intents.is_empty()
     }
 
@@ -38,7 +38,7 @@ impl Local {
             return most;
         }
         let theirs = self.peers[&node].intents.iter().map(|run| run.count);
-        let regions = theirs.fold(self.store.intent().count(), u64::saturating_add);
+        let regions = theirs.fold(self.metadata.intent().count(), u64::saturating_add);
         let region = self.geometry.blocks_of_regions(0, 1).count * u64::from(self.geometry.block_size());
         regions.saturating_mul(region).saturating_add(dirty).min(most)
     }

@@ -1,4 +1,4 @@
-//! Measures how long the store's disk takes for a flush.
+//! Measures how long the database's disk takes for a flush.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::runtime::Instant;
 /// Number of recent writes that the median covers: few enough to notice that a disk's speed has changed.
 const KEPT: usize = 9;
 
-/// The flush times of the store's writes, and the start time of the running job.
+/// The flush times of the database's writes, and the start time of the running job.
 #[derive(Debug, Default)]
 pub(super) struct WriteTimes {
     since: Option<Instant>,
@@ -21,7 +21,7 @@ pub(super) struct WriteTimes {
 }
 
 impl WriteTimes {
-    /// Records that a job of the store begins.
+    /// Records that a job of the database begins.
     pub(super) fn begin(&mut self, now: Instant) {
         self.since = Some(now);
     }

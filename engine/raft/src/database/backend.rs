@@ -1,5 +1,6 @@
-//! The store's file as a redb backend. For a real file it adds locking, which other kinds of file do not need, and
-//! reserves disk space: data files beside the store may fill the disk, and a node whose store cannot write has to stop.
+//! The database's file as a redb backend. For a real file it adds locking, which other kinds of file do not need, and
+//! reserves disk space: data files beside the database may fill the disk, and a node whose database cannot write has to
+//! stop.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +11,12 @@ use redb::{BackendError, StorageBackend};
 use rustix::fs::FallocateFlags;
 
 use super::db::DbError;
-use crate::environment::{RawFile, StoreFile};
+use crate::environment::{DatabaseFile, RawFile};
 
-/// Minimum disk space that is reserved for a store, in bytes. The store needs a few hundred KiB.
+/// Minimum disk space that is reserved for a database, in bytes. The database needs a few hundred KiB.
 pub(super) const ROOM: u64 = 4 << 20;
 
-/// The file of a store.
+/// The file of a database.
 #[derive(Debug)]
 pub(super) enum Backend {
     /// A real file, with a second descriptor for reserving space.
@@ -24,15 +25,15 @@ pub(super) enum Backend {
 }
 
 impl Backend {
-    pub(super) fn new(file: StoreFile) -> Result<Self, DbError> {
+    pub(super) fn new(file: DatabaseFile) -> Result<Self, DbError> {
         Ok(match file {
-            StoreFile::Os(file) => {
+            DatabaseFile::Os(file) => {
                 let room = file.try_clone().map_err(redb::Error::Io)?;
                 let file = FileBackend::new(file)?;
                 reserve(&room, file.len().map_err(redb::Error::Io)?);
                 Self::Os(file, room)
             }
-            StoreFile::Other(file) => Self::Other(file),
+            DatabaseFile::Other(file) => Self::Other(file),
         })
     }
 }

@@ -1,27 +1,27 @@
-//! The identity of a node's Raft store.
+//! The identity of a node's Raft database.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Identity of a node's Raft state on disk, drawn once when the store is created. A node that lost its disk has another
-/// store id, and is refused until it rejoins [R13].
+/// Identity of a node's Raft state on disk, drawn once when the database is created. A node that lost its disk has
+/// another database id, and is refused until it rejoins [R13].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct StoreId(pub u128);
+pub struct DatabaseId(pub u128);
 
-impl fmt::Display for StoreId {
+impl fmt::Display for DatabaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl fmt::Debug for StoreId {
+impl fmt::Debug for DatabaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "StoreId({:032x})", self.0)
     }
 }
 
-impl std::str::FromStr for StoreId {
+impl std::str::FromStr for DatabaseId {
     type Err = std::num::ParseIntError;
 
     /// Reads a hexadecimal number of up to 128 bits; dashes are ignored.

@@ -1,8 +1,8 @@
 //! What a node keeps of the Raft group on disk: `control.redb`, written through redb, and `boot` beside it.
 //!
 //! Votes and log entries are durable before this node acknowledges them. So is the cluster state before this node uses
-//! it (`checkpoint`), and it is available at once after a start. A store is created by an explicit step only, and a
-//! store that is missing, damaged or rolled back is refused [R13].
+//! it (`checkpoint`), and it is available at once after a start. A database is created by an explicit step only, and a
+//! database that is missing, damaged or rolled back is refused [R13].
 
 mod backend;
 mod boot;
@@ -20,82 +20,83 @@ mod worker;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use blkrepl_cluster::state::StoreId;
+use blkrepl_cluster::state::DatabaseId;
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 use blkrepl_storage::durable;
 
-use crate::environment::{Environment, StoreDir};
+use crate::environment::{DatabaseDir, Environment};
 use crate::error::ControlError;
 use crate::type_config::{LogId, Vote};
 use backend::Backend;
 pub(super) use db::{AppliedState, Db, DbError};
-pub(super) use log::LogStore;
+pub(super) use log::LogStorage;
 pub(super) use machine::{StateMachine, apply_offline, decode_snapshot};
-pub use worker::StoreWorker;
-pub(super) use worker::{Closed, StoreHandle};
+pub use worker::DatabaseWorker;
+pub(super) use worker::{Closed, DatabaseHandle};
 
-/// File name of the store.
-pub const STORE_FILE: &str = "control.redb";
-/// The file beside the store that each start replaces.
+/// File name of the database.
+pub const DATABASE_FILE: &str = "control.redb";
+/// The file beside the database that each start replaces.
 pub const BOOT_FILE: &str = boot::FILE;
-/// File name of the store while it is being created.
-const STORE_FILE_NEW: &str = "control.redb.new";
+/// File name of the database while it is being created.
+const DATABASE_FILE_NEW: &str = "control.redb.new";
 
-/// The id of a store, and the node that it belongs to.
+/// The id of a database, and the node that it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) struct StoreIdentity {
-    pub(super) store: StoreId,
+pub(super) struct DatabaseIdentity {
+    #[serde(rename = "store")]
+    pub(super) database: DatabaseId,
     pub(super) node: NodeId,
 }
 
-/// A store, opened for one incarnation of the node.
-pub(super) struct OpenStore {
+/// A database, opened for one incarnation of the node.
+pub(super) struct OpenDatabase {
     pub(super) db: Db,
-    pub(super) identity: StoreIdentity,
+    pub(super) identity: DatabaseIdentity,
     pub(super) incarnation: Incarnation,
     pub(super) cluster: Option<ClusterId>,
-    /// The store was created for a node that joins a cluster, so the node never founds a cluster.
+    /// The database was created for a node that joins a cluster, so the node never founds a cluster.
     pub(super) joins: bool,
     pub(super) remembers: Remembers,
 }
 
-/// The Raft vote and last log id that a store holds when it is opened.
+/// The Raft vote and last log id that a database holds when it is opened.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Remembers {
     pub(super) vote: Vote,
     pub(super) last_entry: Option<LogId>,
 }
 
-/// The initial content of a joining node's store.
+/// The initial content of a joining node's database.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Joins {
     pub(super) cluster: ClusterId,
-    /// For a node that rejoins: how often it has started with its earlier stores. Otherwise 0.
+    /// For a node that rejoins: how often it has started with its earlier databases. Otherwise 0.
     pub(super) starts: u64,
 }
 
-/// Path of the store in a node's directory.
-pub(super) fn store_path(env: &dyn Environment, dir: &Path) -> PathBuf {
-    env.store_dir(dir).path(STORE_FILE)
+/// Path of the database in a node's directory.
+pub(super) fn database_path(env: &dyn Environment, dir: &Path) -> PathBuf {
+    env.database_dir(dir).path(DATABASE_FILE)
 }
 
-/// Creates the store of a new node, with a random store id.
+/// Creates the database of a new node, with a random database id.
 pub(super) fn create(
     env: &dyn Environment,
     dir: &Path,
     me: NodeId,
     joins: Option<Joins>,
-) -> Result<StoreId, ControlError> {
-    let files = env.store_dir(dir);
+) -> Result<DatabaseId, ControlError> {
+    let files = env.database_dir(dir);
     let files = files.as_ref();
-    let path = files.path(STORE_FILE);
-    if files.exists(STORE_FILE) {
+    let path = files.path(DATABASE_FILE);
+    if files.exists(DATABASE_FILE) {
         return Err(ControlError::Exists(path));
     }
-    // The boot file is written before the store is renamed into place, so a boot file that counts no start and has no
-    // store beside it is left over from an interrupted creation. If it counts a start, or is unreadable, a store
-    // existed here and is lost [R13].
+    // The boot file is written before the database is renamed into place, so a boot file that counts no start and has
+    // no database beside it is left over from an interrupted creation. If it counts a start, or is unreadable, a
+    // database existed here and is lost [R13].
     if files.exists(boot::FILE) && !matches!(boot::read(files), Ok((_, 0))) {
         return Err(ControlError::Exists(files.path(boot::FILE)));
     }
@@ -104,11 +105,11 @@ pub(super) fn create(
     }
     files.create_dir().map_err(ControlError::io(format!("cannot create {}", dir.display())))?;
     let random = env.random().map_err(ControlError::io("cannot draw a random number"))?;
-    let identity = StoreIdentity { store: StoreId(random), node: me };
-    // Create the store under a temporary name and rename it last, so that it exists completely or not at all.
-    let temp = files.path(STORE_FILE_NEW);
+    let identity = DatabaseIdentity { database: DatabaseId(random), node: me };
+    // Create the database under a temporary name and rename it last, so that it exists completely or not at all.
+    let temp = files.path(DATABASE_FILE_NEW);
     let file = files
-        .create(STORE_FILE_NEW)
+        .create(DATABASE_FILE_NEW)
         .map_err(ControlError::io(format!("cannot create {}", temp.display())))?;
     let failed = |e: DbError| e.at(&temp);
     let db = Db::create_on(Backend::new(file).map_err(failed)?, identity).map_err(failed)?;
@@ -119,25 +120,25 @@ pub(super) fn create(
         }
     }
     drop(db);
-    boot::write(files, identity.store, 0)?;
+    boot::write(files, identity.database, 0)?;
     files
-        .rename(STORE_FILE_NEW, STORE_FILE)
+        .rename(DATABASE_FILE_NEW, DATABASE_FILE)
         .map_err(ControlError::io(format!("cannot create {}", path.display())))?;
-    Ok(identity.store)
+    Ok(identity.database)
 }
 
-/// Replaces any store in `dir` by the store in `from`, which has never started. If this is interrupted, `dir` has its
-/// old store or a damaged store, and the call can be repeated.
+/// Replaces any database in `dir` by the database in `from`, which has never started. If this is interrupted, `dir` has
+/// its old database or a damaged database, and the call can be repeated.
 pub(super) fn replace_by(dir: &Path, from: &Path) -> Result<(), ControlError> {
-    let new = from.join(STORE_FILE);
-    let path = dir.join(STORE_FILE);
+    let new = from.join(DATABASE_FILE);
+    let path = dir.join(DATABASE_FILE);
     std::fs::read(from.join(boot::FILE))
         .and_then(|bytes| durable::replace(&dir.join(boot::FILE), &bytes))
         .and_then(|()| durable::rename(&new, &path))
         .map_err(ControlError::io(format!("cannot replace {}", path.display())))
 }
 
-/// Removes the store if it has never started, since no other node knows such a store. True if it was removed.
+/// Removes the database if it has never started, since no other node knows such a database. True if it was removed.
 pub(super) fn remove_unused(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<bool, ControlError> {
     let (db, _, boot) = open_uncounted(env, dir, me)?;
     if boot > 0 {
@@ -148,26 +149,26 @@ pub(super) fn remove_unused(env: &dyn Environment, dir: &Path, me: NodeId) -> Re
     Ok(true)
 }
 
-/// Removes whichever files of a store exist.
+/// Removes whichever files of a database exist.
 pub(super) fn remove(env: &dyn Environment, dir: &Path) -> Result<(), ControlError> {
-    let files = env.store_dir(dir);
+    let files = env.database_dir(dir);
     // Remove `boot` last. If a crash leaves only `boot` and that file counts a start, `create` refuses to make a new
-    // store, which could vote a second time.
-    [STORE_FILE, boot::FILE].into_iter().try_for_each(|name| {
+    // database, which could vote a second time.
+    [DATABASE_FILE, boot::FILE].into_iter().try_for_each(|name| {
         files.remove(name).map_err(ControlError::io(format!("cannot remove {}", files.path(name).display())))
     })
 }
 
-/// Opens the database of an existing store and checks that it was not rolled back. Does not count a start.
+/// Opens the database of an existing database and checks that it was not rolled back. Does not count a start.
 pub(super) fn open_uncounted(
     env: &dyn Environment,
     dir: &Path,
     me: NodeId,
-) -> Result<(Db, StoreIdentity, u64), ControlError> {
-    let files = env.store_dir(dir);
+) -> Result<(Db, DatabaseIdentity, u64), ControlError> {
+    let files = env.database_dir(dir);
     let files = files.as_ref();
-    let path = files.path(STORE_FILE);
-    match files.len(STORE_FILE) {
+    let path = files.path(DATABASE_FILE);
+    match files.len(DATABASE_FILE) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Err(ControlError::Missing(path)),
         Err(e) => return Err(ControlError::io(format!("cannot read {}", path.display()))(e)),
         // Refuse an empty file: redb would silently initialise it as a new database.
@@ -176,9 +177,10 @@ pub(super) fn open_uncounted(
         }
         Ok(_) => {}
     }
-    let (boot_store, boot_file) = boot::read(files)?;
+    let (boot_database, boot_file) = boot::read(files)?;
     let failed = |e: DbError| e.at(&path);
-    let file = files.open(STORE_FILE).map_err(ControlError::io(format!("cannot open {}", path.display())))?;
+    let file =
+        files.open(DATABASE_FILE).map_err(ControlError::io(format!("cannot open {}", path.display())))?;
     let db = Backend::new(file).and_then(Db::open_on).map_err(failed)?;
     let identity = db.identity().map_err(failed)?;
     if identity.node != me {
@@ -186,22 +188,22 @@ pub(super) fn open_uncounted(
     }
     // If the process died right after a recovery, the file `boot` still names the identity from before the recovery.
     let before = db.identity_before().map_err(failed)?;
-    if identity.store != boot_store && before != Some(boot_store) {
-        let what = format!("the file `boot` beside it belongs to state id {boot_store}");
+    if identity.database != boot_database && before != Some(boot_database) {
+        let what = format!("the file `boot` beside it belongs to state id {boot_database}");
         return Err(ControlError::Damaged { path, what });
     }
     let boot = db.boot().map_err(failed)?;
     if boot < boot_file && !mutated(Mutation::R13) {
-        return Err(ControlError::RolledBack { path, store: boot, file: boot_file });
+        return Err(ControlError::RolledBack { path, database: boot, file: boot_file });
     }
     Ok((db, identity, boot))
 }
 
-/// Opens an existing store for a new incarnation: counts the start durably, then derives the incarnation. Never creates
-/// a store.
-pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<OpenStore, ControlError> {
+/// Opens an existing database for a new incarnation: counts the start durably, then derives the incarnation. Never
+/// creates a database.
+pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<OpenDatabase, ControlError> {
     let (db, identity, boot) = open_uncounted(env, dir, me)?;
-    let path = store_path(env, dir);
+    let path = database_path(env, dir);
     let failed = |e: DbError| e.at(&path);
     if let Some(newest) = db.outdated().map_err(failed)? {
         return Err(ControlError::Outdated { path, newest });
@@ -214,10 +216,10 @@ pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<Open
         return Err(ControlError::Damaged { path, what });
     }
     let boot = boot.checked_add(1).ok_or_else(|| failed(DbError::Value("boot counter".into())))?;
-    // Count the start in the store first. If the process dies before the file `boot` is written, that file lags behind,
-    // which is harmless.
+    // Count the start in the database first. If the process dies before the file `boot` is written, that file lags
+    // behind, which is harmless.
     db.set_boot(boot).map_err(failed)?;
-    match boot::write(env.store_dir(dir).as_ref(), identity.store, boot) {
+    match boot::write(env.database_dir(dir).as_ref(), identity.database, boot) {
         // Tolerate a full disk: it must not keep the node from serving its other volumes, or from voting.
         Err(ControlError::Io { what, source })
             if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
@@ -239,25 +241,32 @@ pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<Open
     let remembers = Remembers { vote, last_entry };
     let random = env.random().map_err(ControlError::io("cannot draw a random number"))?;
     let nonce = random as u64;
-    Ok(OpenStore { db, identity, incarnation: Incarnation::of_start(boot, nonce), cluster, joins, remembers })
+    Ok(OpenDatabase {
+        db,
+        identity,
+        incarnation: Incarnation::of_start(boot, nonce),
+        cluster,
+        joins,
+        remembers,
+    })
 }
 
-/// Starts an existing store over under a new identity, in a new cluster [R13, R19].
+/// Starts an existing database over under a new identity, in a new cluster [R13, R19].
 pub(super) fn restart_as(
-    files: &dyn StoreDir,
+    files: &dyn DatabaseDir,
     db: &Db,
     boot: u64,
-    store: StoreId,
+    database: DatabaseId,
     machine: &AppliedState,
     cluster: ClusterId,
     vote: &Vote,
 ) -> Result<(), ControlError> {
-    let failed = |e: DbError| e.at(&files.path(STORE_FILE));
-    // Update `boot` first: it may still name the identity from before an earlier recovery, and the store remembers only
-    // one previous identity.
-    boot::write(files, db.identity().map_err(failed)?.store, boot)?;
-    // One transaction, so the store belongs either to the old cluster or to the new cluster. The file `boot` is updated
-    // afterwards; until then it names the previous store id, which `open_uncounted` also accepts.
-    db.restart_from(machine, cluster, vote, store).map_err(failed)?;
-    boot::write(files, store, boot)
+    let failed = |e: DbError| e.at(&files.path(DATABASE_FILE));
+    // Update `boot` first: it may still name the identity from before an earlier recovery, and the database remembers
+    // only one previous identity.
+    boot::write(files, db.identity().map_err(failed)?.database, boot)?;
+    // One transaction, so the database belongs either to the old cluster or to the new cluster. The file `boot` is
+    // updated afterwards; until then it names the previous database id, which `open_uncounted` also accepts.
+    db.restart_from(machine, cluster, vote, database).map_err(failed)?;
+    boot::write(files, database, boot)
 }

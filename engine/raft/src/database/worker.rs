@@ -1,7 +1,7 @@
-//! The worker that owns the store, and its job queue. A single queue keeps votes, log writes and reads in the order in
-//! which Raft asked for them. The environment decides what runs the jobs, and when: in production, a thread.
+//! The worker that owns the database, and its job queue. A single queue keeps votes, log writes and reads in the order
+//! in which Raft asked for them. The environment decides what runs the jobs, and when: in production, a thread.
 //!
-//! A disk may be slow. So [`StoreHandle`] returns this node's vote, the committed index and the flush times from
+//! A disk may be slow. So [`DatabaseHandle`] returns this node's vote, the committed index and the flush times from
 //! memory, without queueing a job.
 
 use std::future::Future;
@@ -25,10 +25,10 @@ use crate::type_config::Vote;
 const JOBS_MAX: usize = 64;
 
 /// A job does its work on the database, and returns a closure that delivers the result.
-type StoreJob = Box<dyn FnOnce(&Db) -> JobCompletion + Send>;
+type DatabaseJob = Box<dyn FnOnce(&Db) -> JobCompletion + Send>;
 type JobCompletion = Box<dyn FnOnce() + Send>;
 
-/// Facts about the store that can be read without queueing a job.
+/// Facts about the database that can be read without queueing a job.
 struct CachedFacts {
     /// The highest vote that this node has given, or is about to.
     vote: Mutex<Vote>,
@@ -38,16 +38,16 @@ struct CachedFacts {
     failovers: Mutex<Failovers>,
 }
 
-/// The owner of a store: runs its jobs in order, and closes it when the last handle is dropped.
-pub struct StoreWorker {
+/// The owner of a database: runs its jobs in order, and closes it when the last handle is dropped.
+pub struct DatabaseWorker {
     db: Db,
-    queue: mpsc::Receiver<StoreJob>,
+    queue: mpsc::Receiver<DatabaseJob>,
     closed: watch::Sender<bool>,
     known: Arc<CachedFacts>,
 }
 
-impl StoreWorker {
-    /// Runs the jobs on this thread, until the store is closed.
+impl DatabaseWorker {
+    /// Runs the jobs on this thread, until the database is closed.
     pub fn run_blocking(mut self) {
         while let Some(job) = self.queue.blocking_recv() {
             let (answer, flushes) = self.begin(job);
@@ -56,8 +56,8 @@ impl StoreWorker {
         self.close();
     }
 
-    /// Runs the jobs in this task, until the store is closed. To simulate a slow disk, each job is answered only after
-    /// `pause`, which gets the job's number of flushes.
+    /// Runs the jobs in this task, until the database is closed. To simulate a slow disk, each job is answered only
+    /// after `pause`, which gets the job's number of flushes.
     pub async fn run<F: Future<Output = ()>>(mut self, mut pause: impl FnMut(u32) -> F) {
         while let Some(job) = self.queue.recv().await {
             let (answer, flushes) = self.begin(job);
@@ -67,7 +67,7 @@ impl StoreWorker {
         self.close();
     }
 
-    fn begin(&self, job: StoreJob) -> (JobCompletion, u32) {
+    fn begin(&self, job: DatabaseJob) -> (JobCompletion, u32) {
         lock(&self.known.pace).begin(Instant::now());
         let before = self.db.flushes();
         (job(&self.db), self.db.flushes().wrapping_sub(before))
@@ -85,20 +85,20 @@ impl StoreWorker {
     }
 }
 
-/// A handle for queueing jobs to the store's worker.
+/// A handle for queueing jobs to the database's worker.
 #[derive(Clone)]
-pub(crate) struct StoreHandle {
-    jobs: mpsc::Sender<StoreJob>,
+pub(crate) struct DatabaseHandle {
+    jobs: mpsc::Sender<DatabaseJob>,
     known: Arc<CachedFacts>,
 }
 
-/// Turns true when the store is closed.
+/// Turns true when the database is closed.
 pub(crate) type Closed = watch::Receiver<bool>;
 
-impl StoreHandle {
-    /// Starts the store's worker.
+impl DatabaseHandle {
+    /// Starts the database's worker.
     pub(crate) fn start(env: &dyn Environment, db: Db) -> io::Result<(Self, Closed)> {
-        let (jobs, queue) = mpsc::channel::<StoreJob>(JOBS_MAX);
+        let (jobs, queue) = mpsc::channel::<DatabaseJob>(JOBS_MAX);
         let (closed, on_close) = watch::channel(false);
         let committed = db.committed()?.map_or(0, |id| id.index);
         let known = Arc::new(CachedFacts {
@@ -107,7 +107,7 @@ impl StoreHandle {
             pace: Mutex::default(),
             failovers: Mutex::default(),
         });
-        env.start_store(StoreWorker { db, queue, closed, known: Arc::clone(&known) })?;
+        env.start_database(DatabaseWorker { db, queue, closed, known: Arc::clone(&known) })?;
         Ok((Self { jobs, known }, on_close))
     }
 
@@ -159,7 +159,7 @@ impl StoreHandle {
         job: impl FnOnce(&Db) -> Result<R, DbError> + Send + 'static,
         done: impl FnOnce(io::Result<R>) + Send + 'static,
     ) -> io::Result<()> {
-        let job: StoreJob = Box::new(move |db| {
+        let job: DatabaseJob = Box::new(move |db| {
             let result = job(db).map_err(Into::into);
             Box::new(move || done(result))
         });

@@ -1,4 +1,4 @@
-//! Tests [`MetaStore`] on a simulated metadata file that contains only the completed writes. Whatever the store reports
+//! Tests [`Metadata`] on a simulated metadata file that contains only the completed writes. Whatever the store reports
 //! as durable must be readable from that file.
 //!
 //! Concurrent writes complete in any order, as with io_uring. No write is torn here; the tests of `meta` cover torn
@@ -13,9 +13,9 @@ use super::*;
 use crate::meta::{GROUP_BITS, META_GROUP_LEN, SuperblockCopy, blank};
 use crate::types::{Epoch, Geometry};
 
-/// A `MetaStore` with its simulated file and its writes in flight.
+/// A `Metadata` with its simulated file and its writes in flight.
 pub(in crate::replica) struct Rig {
-    pub(in crate::replica) store: MetaStore,
+    pub(in crate::replica) metadata: Metadata,
     pub(in crate::replica) flights: Vec<MetaIo>,
     file: BTreeMap<u64, Vec<u8>>,
     slots: Vec<ReplicaSlot>,
@@ -27,7 +27,7 @@ impl Rig {
         let others: Vec<_> = slots.iter().map(|slot| (*slot, Epoch(0))).collect();
         let mut image = Image::fresh(blank(ReplicaSlot(7), geometry), &others, true);
         let file = image.encode_all().collect();
-        Self { store: MetaStore::new(image), flights: Vec::new(), file, slots: slots.to_vec() }
+        Self { metadata: Metadata::new(image), flights: Vec::new(), file, slots: slots.to_vec() }
     }
 
     /// Reads the file, as a restart at this moment would.
@@ -49,7 +49,7 @@ impl Rig {
 
     /// Submits the next write, if any, and checks that no other write of that group or of the superblock is in flight.
     pub(in crate::replica) fn poll(&mut self) -> bool {
-        let Some(io) = self.store.poll_io() else { return false };
+        let Some(io) = self.metadata.poll_io() else { return false };
         let same = |other: &MetaIo| match (other.what, io.what) {
             (MetaWrite::Group(a), MetaWrite::Group(b)) => a == b,
             (a, b) => !matches!(a, MetaWrite::Group(_)) && !matches!(b, MetaWrite::Group(_)),
@@ -63,7 +63,7 @@ impl Rig {
     pub(in crate::replica) fn complete(&mut self, at: usize) {
         let MetaIo { what, offset, bytes } = self.flights.remove(at);
         self.file.insert(offset, bytes);
-        self.flights.extend(self.store.handle_done(what));
+        self.flights.extend(self.metadata.handle_done(what));
     }
 
     /// Submits and completes all requested writes.
@@ -82,7 +82,7 @@ impl Rig {
                 self.file.insert(io.offset, io.bytes);
             }
         }
-        self.store = MetaStore::new(self.read());
+        self.metadata = Metadata::new(self.read());
     }
 }
 
@@ -196,9 +196,12 @@ impl Model {
 
     fn change(&mut self, area: u8, bits: &[u64], to: bool) {
         for bit in bits.iter().copied() {
-            let store = &mut self.rig.store;
-            let map =
-                if area == 0 { store.intent_mut() } else { store.dirty_mut(ReplicaSlot(area - 1)).unwrap() };
+            let metadata = &mut self.rig.metadata;
+            let map = if area == 0 {
+                metadata.intent_mut()
+            } else {
+                metadata.dirty_mut(ReplicaSlot(area - 1)).unwrap()
+            };
             let map = &mut map.volume;
             let changed = if to { map.set(bit) } else { map.clear(bit) };
             let before = self.memory.insert((area, bit), to).unwrap();
@@ -215,7 +218,7 @@ impl Model {
         let used = bits_of(slot.0 + 1);
         let start = used[at.index(used.len())];
         let end = (start + count).min(geometry().blocks());
-        let tickets = self.rig.store.save_dirty(slot, BlockRange::between(start, end));
+        let tickets = self.rig.metadata.save_dirty(slot, BlockRange::between(start, end));
         for group in start / GROUP..=(end - 1) / GROUP {
             let key = GroupKey { store: 0, area: slot.0 + 1, group: u32::try_from(group).unwrap() };
             let ticket = tickets.iter().copied().find(|t| t.key == key);
@@ -224,7 +227,7 @@ impl Model {
     }
 
     fn save_all(&mut self) {
-        let tickets = self.rig.store.save_all();
+        let tickets = self.rig.metadata.save_all();
         for area in [0, SLOTS[0].0 + 1, SLOTS[1].0 + 1] {
             let groups: BTreeSet<u64> = bits_of(area).iter().map(|bit| bit / GROUP).collect();
             for group in groups {
@@ -241,11 +244,12 @@ impl Model {
         self.rig.restart(|at| lands & (1 << (at % 8)) != 0);
         self.promises.clear();
         for (slot, since) in &self.since {
-            self.rig.store.keep_dirty(*slot, *since);
+            self.rig.metadata.keep_dirty(*slot, *since);
         }
-        let store = &self.rig.store;
+        let metadata = &self.rig.metadata;
         for ((area, bit), set) in &mut self.memory {
-            let map = if *area == 0 { store.intent() } else { store.dirty(ReplicaSlot(*area - 1)).unwrap() };
+            let map =
+                if *area == 0 { metadata.intent() } else { metadata.dirty(ReplicaSlot(*area - 1)).unwrap() };
             *set = map.get(*bit);
         }
     }
@@ -260,16 +264,18 @@ impl Model {
             Step::SaveIntent(at) => {
                 let used = bits_of(0);
                 let region = used[at.index(used.len())];
-                let ticket = self.rig.store.save_intent(region);
+                let ticket = self.rig.metadata.save_intent(region);
                 self.promised(ticket.key, Some(ticket), true);
             }
             Step::SaveDirty(slot, at, count) => self.save_dirty(slot, at, count),
             Step::SaveAll => self.save_all(),
-            Step::SaveCleared(count) => self.rig.store.save_cleared(count),
+            Step::SaveCleared(count) => self.rig.metadata.save_cleared(count),
             Step::GiveOut(slot) => {
                 let since = self.since[&slot].next();
                 self.since.insert(slot, since);
-                assert!(self.rig.store.keep_dirty(slot, since) && !self.rig.store.keep_dirty(slot, since));
+                assert!(
+                    self.rig.metadata.keep_dirty(slot, since) && !self.rig.metadata.keep_dirty(slot, since)
+                );
                 let area = slot.0 + 1;
                 self.memory.iter_mut().filter(|((at, _), _)| *at == area).for_each(|(_, set)| *set = true);
                 for promise in self.promises.iter_mut().filter(|p| p.ticket.key.area == area) {
@@ -289,7 +295,7 @@ impl Model {
 
     /// Checks that the file contains the promised bits of every redeemed ticket.
     fn check(&self) {
-        let kept = |p: &&Promise| self.rig.store.redeemed(p.ticket);
+        let kept = |p: &&Promise| self.rig.metadata.redeemed(p.ticket);
         if self.promises.iter().any(|p| kept(&p)) {
             let image = self.rig.read();
             for promise in self.promises.iter().filter(kept) {
@@ -315,9 +321,9 @@ proptest! {
         }
         model.save_all();
         model.rig.settle();
-        prop_assert!(model.promises.iter().all(|p| model.rig.store.redeemed(p.ticket)));
+        prop_assert!(model.promises.iter().all(|p| model.rig.metadata.redeemed(p.ticket)));
         model.check();
-        prop_assert_eq!(model.rig.store.intent().volume.first_unsaved(0), None);
+        prop_assert_eq!(model.rig.metadata.intent().volume.first_unsaved(0), None);
     }
 
     /// Cleared bits that no request waits for still reach the disk eventually.
@@ -332,11 +338,11 @@ proptest! {
         let area = SLOTS[0].0 + 1;
         model.change(area, &bits_of(area), false);
         for _ in 0..3 {
-            model.rig.store.save_cleared(count);
+            model.rig.metadata.save_cleared(count);
             model.rig.settle();
         }
         prop_assert_eq!(model.rig.read().dirty[&SLOTS[0]].count(), 0);
-        prop_assert_eq!(model.rig.store.dirty(SLOTS[0]).unwrap().volume.first_unsaved(0), None);
+        prop_assert_eq!(model.rig.metadata.dirty(SLOTS[0]).unwrap().volume.first_unsaved(0), None);
     }
 
     /// At any moment, the superblock on disk is valid, and no older than the last version reported as durable [R16].
@@ -348,21 +354,21 @@ proptest! {
         for step in steps {
             match step {
                 0 => {
-                    let epoch = rig.store.superblock().epoch.next();
-                    let version = rig.store.change_superblock(|sb| sb.epoch = epoch);
+                    let epoch = rig.metadata.superblock().epoch.next();
+                    let version = rig.metadata.change_superblock(|sb| sb.epoch = epoch);
                     prop_assert!(epochs.insert(version, epoch).is_none(), "a change is a new version");
                 }
                 1 => {
-                    let version = rig.store.change_superblock(|_| {});
-                    prop_assert_eq!(epochs.last_key_value(), Some((&version, &rig.store.superblock().epoch)));
+                    let version = rig.metadata.change_superblock(|_| {});
+                    prop_assert_eq!(epochs.last_key_value(), Some((&version, &rig.metadata.superblock().epoch)));
                 }
                 2 => {
-                    let version = rig.store.rewrite_superblock();
-                    epochs.insert(version, rig.store.superblock().epoch);
+                    let version = rig.metadata.rewrite_superblock();
+                    epochs.insert(version, rig.metadata.superblock().epoch);
                 }
                 3 => {
-                    rig.store.intent_mut().set(5);
-                    rig.store.save_intent(5);
+                    rig.metadata.intent_mut().set(5);
+                    rig.metadata.save_intent(5);
                 }
                 4 => {
                     rig.poll();
@@ -372,17 +378,17 @@ proptest! {
                 },
             }
             let read = rig.read().superblock.epoch;
-            let durable = epochs.iter().filter(|(version, _)| rig.store.superblock_durable(**version));
+            let durable = epochs.iter().filter(|(version, _)| rig.metadata.superblock_durable(**version));
             let newest = durable.map(|(_, epoch)| *epoch).max().unwrap();
-            prop_assert!(newest <= read && read <= rig.store.superblock().epoch, "{newest} {read}");
+            prop_assert!(newest <= read && read <= rig.metadata.superblock().epoch, "{newest} {read}");
             for copy in [SuperblockCopy::A, SuperblockCopy::B] {
                 let held = Superblock::decode(&rig.file[&copy.offset()], copy).unwrap();
                 prop_assert!(newest <= held.epoch, "copy {copy} holds {}, {newest} is durable", held.epoch);
             }
         }
         rig.settle();
-        prop_assert!(epochs.keys().all(|version| rig.store.superblock_durable(*version)));
-        prop_assert_eq!(rig.read().superblock.epoch, rig.store.superblock().epoch);
+        prop_assert!(epochs.keys().all(|version| rig.metadata.superblock_durable(*version)));
+        prop_assert_eq!(rig.read().superblock.epoch, rig.metadata.superblock().epoch);
     }
 
     /// `dirty_for_anyone` returns the union of all dirty bitmaps, as maximal runs.
@@ -395,16 +401,16 @@ proptest! {
         let mut lacking = BTreeSet::new();
         for (slot, start, count) in ranges {
             let count = count.min(64 - start);
-            rig.store.dirty_mut(slot).unwrap().set_range(start, count);
+            rig.metadata.dirty_mut(slot).unwrap().set_range(start, count);
             lacking.extend(start..start + count);
         }
         // `keep_dirty` leaves an existing replica's bitmap unchanged, and sets all bits for a new replica.
-        rig.store.keep_dirty(SLOTS[0], Epoch(0));
+        rig.metadata.keep_dirty(SLOTS[0], Epoch(0));
         if added {
-            rig.store.keep_dirty(ReplicaSlot(6), Epoch(0));
+            rig.metadata.keep_dirty(ReplicaSlot(6), Epoch(0));
             lacking.extend(0..64);
         }
-        let runs = rig.store.dirty_for_anyone();
+        let runs = rig.metadata.dirty_for_anyone();
         let named: Vec<u64> = runs.iter().flat_map(|run| run.start..run.start + run.count).collect();
         prop_assert_eq!(named, lacking.into_iter().collect::<Vec<_>>());
         prop_assert!(runs.windows(2).all(|pair| pair[0].start + pair[0].count < pair[1].start), "{:?}", runs);

@@ -1,12 +1,12 @@
-//! The tables of the store and the transactions on them. Blocking; runs on the store's own thread.
+//! The tables of the database and the transactions on them. Blocking; runs on the database's own thread.
 //!
 //! Every write that returns `Ok` is durable, except for two hints: the committed index, and the mark on a vote that its
-//! candidate has won. After a failed write redb refuses all further writes: a store that failed once is not trusted
+//! candidate has won. After a failed write redb refuses all further writes: a database that failed once is not trusted
 //! again.
 //!
 //! redb keeps its last two commits and falls back to the older commit when the newest is damaged, as it must after a
 //! power cut. So data that another node relies on is written to both commits before this node answers
-//! ([`WriteDurability::Twice`]). One damaged page then either makes the store unusable or does no harm, but never
+//! ([`WriteDurability::Twice`]). One damaged page then either makes the database unusable or does no harm, but never
 //! silently loses a vote or an entry [R13].
 
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use blkrepl_cluster::codec::{self, CodecError};
 use blkrepl_cluster::level::Level;
-use blkrepl_cluster::state::{ClusterState, StoreId};
+use blkrepl_cluster::state::{ClusterState, DatabaseId};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{ClusterId, Incarnation};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::{StoreIdentity, history};
+use super::{DatabaseIdentity, history};
 use crate::error::ControlError;
 use crate::type_config::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 
@@ -44,10 +44,10 @@ const MACHINE: &str = "machine";
 const SNAPSHOT: &str = "snapshot";
 const PROGRESS: &str = "progress";
 
-/// Size of redb's page cache, in bytes. The store of a small cluster holds a few hundred KiB.
+/// Size of redb's page cache, in bytes. The database of a small cluster holds a few hundred KiB.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// Why a store operation failed.
+/// Why a database operation failed.
 #[derive(Debug, Error)]
 pub(crate) enum DbError {
     #[error("it is open in another process")]
@@ -61,8 +61,8 @@ pub(crate) enum DbError {
 }
 
 impl DbError {
-    /// Converts this into the error for the store at `path`. A full or failing disk is an I/O error, and does not mean
-    /// that the store is damaged.
+    /// Converts this into the error for the database at `path`. A full or failing disk is an I/O error, and does not
+    /// mean that the database is damaged.
     pub(crate) fn at(self, path: &Path) -> ControlError {
         let path = path.to_owned();
         match self {
@@ -163,7 +163,10 @@ impl Db {
         self.flushes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn create_on(backend: impl StorageBackend, identity: StoreIdentity) -> Result<Self, DbError> {
+    pub(crate) fn create_on(
+        backend: impl StorageBackend,
+        identity: DatabaseIdentity,
+    ) -> Result<Self, DbError> {
         let this = Self::on(backend)?;
         let identity = codec::encode(&identity)?;
         let boot = codec::encode(&0u64)?;
@@ -217,12 +220,12 @@ impl Db {
         Ok(())
     }
 
-    pub(crate) fn identity(&self) -> Result<StoreIdentity, DbError> {
+    pub(crate) fn identity(&self) -> Result<DatabaseIdentity, DbError> {
         self.get(IDENTITY)?.ok_or_else(|| DbError::Value(IDENTITY.into()))
     }
 
-    /// The store id before the last recovery; `None` if there was no recovery.
-    pub(crate) fn identity_before(&self) -> Result<Option<StoreId>, DbError> {
+    /// The database id before the last recovery; `None` if there was no recovery.
+    pub(crate) fn identity_before(&self) -> Result<Option<DatabaseId>, DbError> {
         self.get(IDENTITY_BEFORE)
     }
 
@@ -234,12 +237,12 @@ impl Db {
         self.put(WriteDurability::Twice, BOOT, &boot)
     }
 
-    /// The newer incarnation of this store that the cluster knows, if this node was ever told of one.
+    /// The newer incarnation of this database that the cluster knows, if this node was ever told of one.
     pub(crate) fn outdated(&self) -> Result<Option<Incarnation>, DbError> {
         self.get(OUTDATED)
     }
 
-    /// Records permanently that this store was rolled back or copied. Otherwise further starts would raise its boot
+    /// Records permanently that this database was rolled back or copied. Otherwise further starts would raise its boot
     /// counter until the cluster accepts it again [R13].
     pub(crate) fn set_outdated(&self, newest: Incarnation) -> Result<(), DbError> {
         self.put(WriteDurability::Twice, OUTDATED, &newest)
@@ -249,7 +252,7 @@ impl Db {
         self.get(CLUSTER)
     }
 
-    /// Records that this store belongs to `cluster`. Fails if it already belongs to another cluster [R13].
+    /// Records that this database belongs to `cluster`. Fails if it already belongs to another cluster [R13].
     pub(crate) fn adopt_cluster(&self, cluster: ClusterId) -> Result<(), DbError> {
         match self.cluster()? {
             None => self.put(WriteDurability::Twice, CLUSTER, &cluster),
@@ -420,19 +423,19 @@ impl Db {
     }
 
     /// For a recovery: in one transaction, drops the log and the snapshot, and sets the applied state, cluster id, vote
-    /// and store id to the given values [R19].
+    /// and database id to the given values [R19].
     pub(crate) fn restart_from(
         &self,
         machine: &AppliedState,
         cluster: ClusterId,
         vote: &Vote,
-        store: StoreId,
+        database: DatabaseId,
     ) -> Result<(), DbError> {
         let before = self.identity()?;
         let purged = machine.last_applied.map(|id| codec::encode(&id)).transpose()?;
         let values = [
-            (IDENTITY, codec::encode(&StoreIdentity { store, ..before })?),
-            (IDENTITY_BEFORE, codec::encode(&before.store)?),
+            (IDENTITY, codec::encode(&DatabaseIdentity { database, ..before })?),
+            (IDENTITY_BEFORE, codec::encode(&before.database)?),
             (CLUSTER, codec::encode(&cluster)?),
             (VOTE, codec::encode(vote)?),
             (COMMITTED, codec::encode(&machine.last_applied)?),

@@ -2,7 +2,7 @@
 //!
 //! The two copies of the superblock are written one after the other, so that a torn write never damages both. A version
 //! counts as durable when both copies are written. Each bitmap group has at most one write in flight, so that a bit
-//! which is cleared and set again reaches the disk in that order [R22]. [`MetaStore::save`] requests a group's write,
+//! which is cleared and set again reaches the disk in that order [R22]. [`Metadata::save`] requests a group's write,
 //! and returns a [`MetaTicket`] that tells when the group is durable.
 //!
 //! [`super::intent`] and the rest of the core decide which bits are set and cleared.
@@ -28,7 +28,7 @@ const GROUPS_IN_FLIGHT_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GroupKey {
     area: u8,
-    /// 0 for the volume's part of the bitmap; for the store's part, [`MetaStore::stores`] of its time.
+    /// 0 for the volume's part of the bitmap; for the store's part, [`Metadata::stores`] of its time.
     store: u32,
     group: u32,
 }
@@ -71,7 +71,7 @@ struct GroupState {
 
 /// The superblock, intent map and dirty bitmaps in memory, and the state of their writes to disk.
 #[derive(Debug)]
-pub(crate) struct MetaStore {
+pub(crate) struct Metadata {
     superblock: Superblock,
     pub(crate) trust: SuperblockTrust,
     version: u64,
@@ -93,7 +93,7 @@ pub(crate) struct MetaStore {
     pub(super) damaged_pages: u32,
 }
 
-impl MetaStore {
+impl Metadata {
     pub(crate) fn new(image: Image) -> Self {
         let mut this = Self {
             superblock: image.superblock,

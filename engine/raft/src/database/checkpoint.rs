@@ -109,7 +109,7 @@ mod tests {
             rig
         }
 
-        /// Opens the store again, as after a restart.
+        /// Opens the database again, as after a restart.
         fn db(&self) -> Db {
             open(&System::new(crate::boot_time), self.dir.path(), NodeId(1)).unwrap().db
         }

@@ -1,4 +1,4 @@
-//! Tests of the store: openraft's storage suite, a disk that fails at each write in turn, and missing, foreign and
+//! Tests of the database: openraft's storage suite, a disk that fails at each write in turn, and missing, foreign and
 //! rolled back files.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use blkrepl_cluster::state::{ClusterState, StoreId};
+use blkrepl_cluster::state::{ClusterState, DatabaseId};
 use blkrepl_core::types::{ClusterId, LogIndex, Nanos, NodeId};
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use redb::{BackendError, StorageBackend};
 
 use super::*;
-use crate::environment::{BoxFuture, ControlListener, StoreFile, Stream, System};
+use crate::environment::{BoxFuture, ControlListener, DatabaseFile, Stream, System};
 use crate::error::ControlError;
 use crate::type_config::{Entry, LogId, StorageError, TypeConfig, Vote};
 
@@ -24,20 +24,20 @@ fn system() -> System {
     System::new(crate::boot_time)
 }
 
-fn create(dir: &Path, me: NodeId) -> Result<StoreId, ControlError> {
+fn create(dir: &Path, me: NodeId) -> Result<DatabaseId, ControlError> {
     super::create(&system(), dir, me, None)
 }
 
-fn open(dir: &Path, me: NodeId) -> Result<OpenStore, ControlError> {
+fn open(dir: &Path, me: NodeId) -> Result<OpenDatabase, ControlError> {
     super::open(&system(), dir, me)
 }
 
-fn store_path(dir: &Path) -> PathBuf {
-    super::store_path(&system(), dir)
+fn database_path(dir: &Path) -> PathBuf {
+    super::database_path(&system(), dir)
 }
 
 fn boot_path(dir: &Path) -> PathBuf {
-    system().store_dir(dir).path(boot::FILE)
+    system().database_dir(dir).path(boot::FILE)
 }
 
 fn log_id(term: u64, index: u64) -> LogId {
@@ -50,47 +50,47 @@ fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
 }
 
 /// openraft's suite purges entries that it has never applied, so this log takes all entries for applied.
-fn log_of_suite(store: StoreHandle) -> LogStore {
+fn log_of_suite(database: DatabaseHandle) -> LogStorage {
     let state = ClusterState { applied: LogIndex(u64::MAX), ..ClusterState::default() };
-    LogStore { store, state: tokio::sync::watch::channel(Arc::new(state)).1 }
+    LogStorage { database, state: tokio::sync::watch::channel(Arc::new(state)).1 }
 }
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, LogStorage, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStorage, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), NodeId(1)).unwrap();
         let opened = open(dir.path(), NodeId(1)).unwrap();
-        let (handle, _) = StoreHandle::start(&system(), opened.db).unwrap();
+        let (handle, _) = DatabaseHandle::start(&system(), opened.db).unwrap();
         let (machine, _) = StateMachine::load(Arc::new(system()), handle.clone()).await.unwrap();
         Ok((dir, log_of_suite(handle), machine))
     }
 }
 
 #[test]
-fn the_store_passes_openrafts_suite() {
+fn the_database_passes_openrafts_suite() {
     Suite::test_all(Builder).unwrap();
 }
 
-/// Builds a store on the simulated `Disk`, with its worker as a task instead of a thread, as the simulator runs it.
+/// Builds a database on the simulated `Disk`, with its worker as a task instead of a thread, as the simulator runs it.
 struct OnDisk;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for OnDisk {
-    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
-        let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
+impl StoreBuilder<TypeConfig, LogStorage, StateMachine, ()> for OnDisk {
+    async fn build(&self) -> Result<((), LogStorage, StateMachine), StorageError> {
+        let identity = DatabaseIdentity { database: DatabaseId(1), node: NodeId(1) };
         let backend = FaultBackend::default();
         drop(Db::create_on(backend.clone(), identity).unwrap());
-        // Lose all unsynced writes. The new store must survive that.
+        // Lose all unsynced writes. The new database must survive that.
         backend.0.lock().unwrap().crash(|_| false);
-        let (handle, _) = StoreHandle::start(&TaskEnv::default(), Db::open_on(backend).unwrap()).unwrap();
+        let (handle, _) = DatabaseHandle::start(&TaskEnv::default(), Db::open_on(backend).unwrap()).unwrap();
         let (machine, _) = StateMachine::load(Arc::new(TaskEnv::default()), handle.clone()).await.unwrap();
         Ok(((), log_of_suite(handle), machine))
     }
 }
 
-/// The real operating system, except that the store's worker runs as a task. With `full`, replacing a file fails with
-/// ENOSPC.
+/// The real operating system, except that the database's worker runs as a task. With `full`, replacing a file fails
+/// with ENOSPC.
 #[derive(Default)]
 struct TaskEnv {
     full: bool,
@@ -113,19 +113,19 @@ impl Environment for TaskEnv {
         system().listen(addr)
     }
 
-    fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir> {
-        let dir = system().store_dir(dir);
+    fn database_dir(&self, dir: &Path) -> Box<dyn DatabaseDir> {
+        let dir = system().database_dir(dir);
         if self.full { Box::new(Filling { dir, left: 0.into() }) } else { dir }
     }
 
-    fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
+    fn start_database(&self, worker: DatabaseWorker) -> io::Result<()> {
         tokio::spawn(worker.run(|_| tokio::task::yield_now()));
         Ok(())
     }
 }
 
 #[test]
-fn the_store_passes_openrafts_suite_on_a_disk_with_a_cache_and_as_a_task() {
+fn the_database_passes_openrafts_suite_on_a_disk_with_a_cache_and_as_a_task() {
     Suite::test_all(OnDisk).unwrap();
 }
 
@@ -228,7 +228,7 @@ impl StorageBackend for FaultBackend {
     }
 }
 
-/// The writes that the store has acknowledged, and the one operation whose outcome is unknown.
+/// The writes that the database has acknowledged, and the one operation whose outcome is unknown.
 #[derive(Debug, Default)]
 struct Promised {
     vote: Option<Vote>,
@@ -238,7 +238,7 @@ struct Promised {
     doubt: Option<usize>,
 }
 
-/// Runs `steps` steps of a fixed sequence of store operations, and stops at the first failure.
+/// Runs `steps` steps of a fixed sequence of database operations, and stops at the first failure.
 fn script(db: &Db, steps: u64) -> Promised {
     let mut p = Promised::default();
     let mut machine = AppliedState::default();
@@ -304,7 +304,7 @@ fn check(p: &Promised, db: &Db, context: &str) {
 /// Every flush delays an election on a slow disk, so recording the winner must not cost one.
 #[test]
 fn that_a_leader_won_costs_no_flush_and_is_durable_with_its_first_entry() {
-    let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
+    let identity = DatabaseIdentity { database: DatabaseId(1), node: NodeId(1) };
     let backend = FaultBackend::default();
     let db = Db::create_on(backend.clone(), identity).unwrap();
     db.set_vote(&Vote::new(3, 2)).unwrap();
@@ -325,8 +325,8 @@ fn that_a_leader_won_costs_no_flush_and_is_durable_with_its_first_entry() {
 }
 
 #[test]
-fn r13_a_store_whose_disk_fails_at_any_write_never_loses_what_it_acknowledged() {
-    let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
+fn r13_a_database_whose_disk_fails_at_any_write_never_loses_what_it_acknowledged() {
+    let identity = DatabaseIdentity { database: DatabaseId(1), node: NodeId(1) };
     let fresh = FaultBackend::default();
     drop(Db::create_on(fresh.clone(), identity).unwrap());
     let base = fresh.0.lock().unwrap().volatile.clone();
@@ -387,8 +387,8 @@ fn damages(image: &[u8]) -> Vec<(String, Vec<u8>)> {
 
 /// redb falls back to its previous commit when the newest is damaged. That must not lose an acknowledged write.
 #[test]
-fn r13_a_store_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledged() {
-    let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
+fn r13_a_database_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledged() {
+    let identity = DatabaseIdentity { database: DatabaseId(1), node: NodeId(1) };
     let mut refused = 0;
     let mut whole = 0;
     // The cases differ in the last write (vote, entries or applied state), and in whether the process crashed or
@@ -422,15 +422,15 @@ fn r13_a_store_with_one_damaged_page_is_refused_or_holds_all_that_was_acknowledg
 }
 
 #[test]
-fn r13_a_store_is_never_created_by_opening_nor_over_another() {
+fn r13_a_database_is_never_created_by_opening_nor_over_another() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Missing(_))));
-    assert!(!store_path(dir.path()).exists());
+    assert!(!database_path(dir.path()).exists());
     let id = create(dir.path(), NodeId(1)).unwrap();
     assert!(matches!(create(dir.path(), NodeId(1)), Err(ControlError::Exists(_))));
     assert!(matches!(open(dir.path(), NodeId(2)), Err(ControlError::OtherNode { .. })));
     let opened = open(dir.path(), NodeId(1)).unwrap();
-    assert_eq!((opened.identity.store, opened.incarnation.boot, opened.cluster), (id, 1, None));
+    assert_eq!((opened.identity.database, opened.incarnation.boot, opened.cluster), (id, 1, None));
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::InUse(_))));
     opened.db.adopt_cluster(ClusterId(5)).unwrap();
     opened.db.adopt_cluster(ClusterId(6)).unwrap_err();
@@ -443,14 +443,14 @@ fn r13_a_store_is_never_created_by_opening_nor_over_another() {
 fn r13_what_stands_in_the_way_of_a_creation_is_named_and_one_that_was_cut_short_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), NodeId(1)).unwrap();
-    let path = store_path(dir.path());
+    let path = database_path(dir.path());
     let Err(ControlError::Exists(named)) = create(dir.path(), NodeId(1)) else { panic!("created twice") };
     assert_eq!(named, path);
-    // An interrupted creation: the boot file exists and counts no start, and the store is missing.
+    // An interrupted creation: the boot file exists and counts no start, and the database is missing.
     fs::remove_file(&path).unwrap();
     create(dir.path(), NodeId(1)).unwrap();
     drop(open(dir.path(), NodeId(1)).unwrap());
-    // The store is lost after the node has run, so the node may have voted.
+    // The database is lost after the node has run, so the node may have voted.
     fs::remove_file(&path).unwrap();
     let Err(ControlError::Exists(named)) = create(dir.path(), NodeId(1)) else { panic!("made anew") };
     assert_eq!(named, boot_path(dir.path()));
@@ -462,22 +462,22 @@ fn r19_a_recovery_that_dies_before_the_boot_file_is_written_is_whole() {
     let old = create(dir.path(), NodeId(1)).unwrap();
     drop(open(dir.path(), NodeId(1)).unwrap());
     let before = fs::read(boot_path(dir.path())).unwrap();
-    let new = StoreId(old.0 ^ 1);
+    let new = DatabaseId(old.0 ^ 1);
     let cluster = ClusterId(9);
     let (db, _, boot) = open_uncounted(&system(), dir.path(), NodeId(1)).unwrap();
-    let files = system().store_dir(dir.path());
+    let files = system().database_dir(dir.path());
     restart_as(files.as_ref(), &db, boot, new, &AppliedState::default(), cluster, &Vote::new(3, 1)).unwrap();
     drop(db);
     fs::write(boot_path(dir.path()), before).unwrap();
     drop(open_uncounted(&system(), dir.path(), NodeId(1)).unwrap());
     let opened = open(dir.path(), NodeId(1)).unwrap();
-    assert_eq!((opened.identity.store, opened.cluster), (new, Some(cluster)));
+    assert_eq!((opened.identity.database, opened.cluster), (new, Some(cluster)));
     assert_eq!(
-        (opened.incarnation.boot, boot::read(system().store_dir(dir.path()).as_ref()).unwrap()),
+        (opened.incarnation.boot, boot::read(system().database_dir(dir.path()).as_ref()).unwrap()),
         (2, (new, 2))
     );
     assert_eq!(opened.db.vote().unwrap(), Some(Vote::new(3, 1)));
-    // The boot file of an unrelated store is still refused.
+    // The boot file of an unrelated database is still refused.
     drop(opened);
     let other = tempfile::tempdir().unwrap();
     create(other.path(), NodeId(1)).unwrap();
@@ -487,11 +487,11 @@ fn r19_a_recovery_that_dies_before_the_boot_file_is_written_is_whole() {
 
 /// A directory in which `replace` succeeds `left` more times, and then fails with ENOSPC.
 struct Filling {
-    dir: Box<dyn StoreDir>,
+    dir: Box<dyn DatabaseDir>,
     left: std::cell::Cell<u32>,
 }
 
-impl StoreDir for Filling {
+impl DatabaseDir for Filling {
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path(name)
     }
@@ -512,10 +512,10 @@ impl StoreDir for Filling {
         self.left.set(left);
         self.dir.replace(name, bytes)
     }
-    fn create(&self, name: &str) -> io::Result<StoreFile> {
+    fn create(&self, name: &str) -> io::Result<DatabaseFile> {
         self.dir.create(name)
     }
-    fn open(&self, name: &str) -> io::Result<StoreFile> {
+    fn open(&self, name: &str) -> io::Result<DatabaseFile> {
         self.dir.open(name)
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -528,15 +528,15 @@ impl StoreDir for Filling {
 }
 
 #[test]
-fn r19_recoveries_that_die_before_the_boot_file_is_written_leave_a_store_that_opens() {
+fn r19_recoveries_that_die_before_the_boot_file_is_written_leave_a_database_that_opens() {
     for room in [0, 1] {
         let dir = tempfile::tempdir().unwrap();
         let old = create(dir.path(), NodeId(1)).unwrap();
         drop(open(dir.path(), NodeId(1)).unwrap());
         for attempt in 1..=3 {
             let (db, _, boot) = open_uncounted(&system(), dir.path(), NodeId(1)).unwrap();
-            let full = Filling { dir: system().store_dir(dir.path()), left: room.into() };
-            let new = StoreId(old.0 ^ attempt);
+            let full = Filling { dir: system().database_dir(dir.path()), left: room.into() };
+            let new = DatabaseId(old.0 ^ attempt);
             let cluster = ClusterId(attempt);
             let tried =
                 restart_as(&full, &db, boot, new, &AppliedState::default(), cluster, &Vote::new(3, 1));
@@ -548,11 +548,11 @@ fn r19_recoveries_that_die_before_the_boot_file_is_written_leave_a_store_that_op
     }
 }
 
-/// Data files beside the store may fill the disk, so the store preallocates its space.
+/// Data files beside the database may fill the disk, so the database preallocates its space.
 #[test]
-fn a_store_has_room_of_its_own_and_opens_on_a_full_disk() {
+fn a_database_has_room_of_its_own_and_opens_on_a_full_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let room = || fs::metadata(store_path(dir.path())).unwrap().blocks() * 512;
+    let room = || fs::metadata(database_path(dir.path())).unwrap().blocks() * 512;
     create(dir.path(), NodeId(1)).unwrap();
     assert!(room() >= backend::ROOM, "{}", room());
     let full = TaskEnv { full: true };
@@ -564,7 +564,7 @@ fn a_store_has_room_of_its_own_and_opens_on_a_full_disk() {
     }
     // Once the disk has room again, the boot file catches up with the starts that it missed.
     drop(open(dir.path(), NodeId(1)).unwrap());
-    assert_eq!(boot::read(system().store_dir(dir.path()).as_ref()).unwrap().1, 4);
+    assert_eq!(boot::read(system().database_dir(dir.path()).as_ref()).unwrap().1, 4);
 }
 
 #[test]
@@ -577,23 +577,26 @@ fn a_full_disk_is_not_taken_for_damage() {
 }
 
 #[test]
-fn r13_a_store_that_was_rolled_back_damaged_or_mixed_up_is_refused() {
+fn r13_a_database_that_was_rolled_back_damaged_or_mixed_up_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), NodeId(1)).unwrap();
-    let path = store_path(dir.path());
+    let path = database_path(dir.path());
     drop(open(dir.path(), NodeId(1)).unwrap());
     let backup = fs::read(&path).unwrap();
     drop(open(dir.path(), NodeId(1)).unwrap());
     let current = fs::read(&path).unwrap();
     fs::write(&path, &backup).unwrap();
-    assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::RolledBack { store: 1, file: 2, .. })));
+    assert!(matches!(
+        open(dir.path(), NodeId(1)),
+        Err(ControlError::RolledBack { database: 1, file: 2, .. })
+    ));
     fs::write(&path, b"").unwrap();
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Damaged { .. })));
     fs::write(&path, vec![0x55; current.len()]).unwrap();
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Damaged { .. })));
     fs::write(&path, &current).unwrap();
     drop(open(dir.path(), NodeId(1)).unwrap());
-    // The store is also refused with the boot file of another store, and without a boot file.
+    // The database is also refused with the boot file of another database, and without a boot file.
     let other = tempfile::tempdir().unwrap();
     create(other.path(), NodeId(1)).unwrap();
     fs::copy(boot_path(other.path()), boot_path(dir.path())).unwrap();
@@ -606,15 +609,15 @@ fn r13_a_store_that_was_rolled_back_damaged_or_mixed_up_is_refused() {
 async fn r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), NodeId(1)).unwrap();
-    let (store, _) = StoreHandle::start(&system(), open(dir.path(), NodeId(1)).unwrap().db).unwrap();
-    let (mut machine, state) = StateMachine::load(Arc::new(system()), store.clone()).await.unwrap();
+    let (database, _) = DatabaseHandle::start(&system(), open(dir.path(), NodeId(1)).unwrap().db).unwrap();
+    let (mut machine, state) = StateMachine::load(Arc::new(system()), database.clone()).await.unwrap();
     let purge = |index| {
-        let mut log = LogStore { store: store.clone(), state: state.clone() };
+        let mut log = LogStorage { database: database.clone(), state: state.clone() };
         tokio::spawn(async move { log.purge(log_id(1, index)).await.is_ok() })
     };
     let purged = async || {
         tokio::task::yield_now().await;
-        store.run(|db| db.purged()).await.unwrap()
+        database.run(|db| db.purged()).await.unwrap()
     };
 
     let purging = purge(50);
@@ -634,7 +637,7 @@ async fn r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored() {
 }
 
 #[test]
-fn r13_a_store_with_neither_the_log_nor_its_snapshot_is_refused() {
+fn r13_a_database_with_neither_the_log_nor_its_snapshot_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), NodeId(1)).unwrap();
     open(dir.path(), NodeId(1)).unwrap().db.purge(&log_id(1, 50)).unwrap();
@@ -667,7 +670,7 @@ proptest! {
     fn the_log_is_a_map_that_outlives_power_loss(
         steps in proptest::collection::vec(log_step(), 1..25), range in (0u64..30, 0u64..30),
     ) {
-        let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
+        let identity = DatabaseIdentity { database: DatabaseId(1), node: NodeId(1) };
         let backend = FaultBackend::default();
         let mut db = Db::create_on(backend.clone(), identity).unwrap();
         let mut model = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! openraft's state machine, implemented on the store. After each batch of entries, the cluster state is first made
+//! openraft's state machine, implemented on the database. After each batch of entries, the cluster state is first made
 //! durable, and only then published to the rest of the node.
 
 use std::io::{self, Cursor};
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::failovers::Failovers;
 use super::log::storage_error;
-use super::{AppliedState, Db, DbError, StoreHandle};
+use super::{AppliedState, DatabaseHandle, Db, DbError};
 use crate::environment::Environment;
 use crate::runtime::sleep;
 use crate::type_config::{
@@ -30,7 +30,7 @@ const COMMANDS_AT_ONCE_MAX: usize = 32;
 /// The state machine that openraft drives.
 pub(crate) struct StateMachine {
     env: Arc<dyn Environment>,
-    store: StoreHandle,
+    database: DatabaseHandle,
     machine: AppliedState,
     published: watch::Sender<Arc<ClusterState>>,
 }
@@ -39,11 +39,11 @@ impl StateMachine {
     /// Loads the persisted state. The receiver sees that state and every later state, once it is durable.
     pub(crate) async fn load(
         env: Arc<dyn Environment>,
-        store: StoreHandle,
+        database: DatabaseHandle,
     ) -> io::Result<(Self, watch::Receiver<Arc<ClusterState>>)> {
-        let machine = store.run(|db| db.machine()).await?;
+        let machine = database.run(|db| db.machine()).await?;
         let (published, receiver) = watch::channel(Arc::new(machine.state.clone()));
-        Ok((Self { env, store, machine, published }, receiver))
+        Ok((Self { env, database, machine, published }, receiver))
     }
 }
 
@@ -111,7 +111,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut next = self.machine.clone();
         let mut responses = Vec::new();
         for entry in entries {
-            let response = apply_entry(&mut next, entry, &mut self.store.failovers());
+            let response = apply_entry(&mut next, entry, &mut self.database.failovers());
             self.env.applied(&next.state);
             // A node that catches up may have thousands of commands before it, and has to answer heartbeats meanwhile.
             if matches!(&response, Response::Batch(results) if results.len() > COMMANDS_AT_ONCE_MAX) {
@@ -120,7 +120,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             responses.push(response);
         }
         let copy = next.clone();
-        self.store
+        self.database
             .run(move |db| db.keep_applied(copy))
             .await
             .map_err(storage_error(StorageIOError::write_state_machine))?;
@@ -130,7 +130,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { store: self.store.clone(), machine: self.machine.clone() }
+        SnapshotBuilder { database: self.database.clone(), machine: self.machine.clone() }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
@@ -155,14 +155,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let snapshot = (machine.state.level < Level::MANY_VOLUMES).then_some((meta, data));
             db.install(machine.clone(), snapshot).map(|()| machine)
         };
-        self.machine = self.store.run(install).await.map_err(write_error)?;
+        self.machine = self.database.run(install).await.map_err(write_error)?;
         self.published.send_replace(Arc::new(self.machine.state.clone()));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let stored = self
-            .store
+            .database
             .run(|db| db.snapshot())
             .await
             .map_err(storage_error(|e| StorageIOError::read_snapshot(None, e)))?;
@@ -172,7 +172,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// Builds a snapshot from a copy of the applied state.
 pub(crate) struct SnapshotBuilder {
-    store: StoreHandle,
+    database: DatabaseHandle,
     machine: AppliedState,
 }
 
@@ -180,7 +180,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let meta = self.machine.snapshot_meta();
         let machine = self.machine.clone();
-        self.store
+        self.database
             .run(move |db| db.keep_snapshot(machine))
             .await
             .map_err(storage_error(|e| StorageIOError::write_snapshot(None, e)))?;
