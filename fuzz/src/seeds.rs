@@ -316,7 +316,8 @@ pub(crate) fn superblock(seq: u64) -> Superblock {
 
 fn superblocks() -> Vec<Seed> {
     let pair = |a: &Superblock, b: &Superblock| {
-        let [a, b] = [a.encode(SuperblockCopy::A), b.encode(SuperblockCopy::B)];
+        let a = a.encode(SuperblockCopy::A);
+        let b = b.encode(SuperblockCopy::B);
         [&[0], &a[..FIELDS_LEN], &b[..FIELDS_LEN]].concat()
     };
     let older = superblock(8);

@@ -126,8 +126,14 @@ struct Checker<'d> {
 
 impl<'d> Checker<'d> {
     fn new(directory: &'d Directory) -> Self {
-        let (verdicts, computed, contents) = Default::default();
-        Self { directory, verdicts, computed, scratch: None, keeps_sums: false, contents }
+        Self {
+            directory,
+            verdicts: Default::default(),
+            computed: Default::default(),
+            scratch: None,
+            keeps_sums: false,
+            contents: Default::default(),
+        }
     }
 
     /// Judges an image whose base has been judged.

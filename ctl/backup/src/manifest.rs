@@ -103,24 +103,23 @@ impl Image {
 
     /// The image of a snapshot that is still to be planned.
     pub fn new(volume: &str, volume_id: &str, id: PointId, time: u64, size: u64) -> Self {
-        let (file, base, kept, expired, pinned, every_s, file_bytes, file_hash, hash) = Default::default();
         let volume = volume.into();
         let volume_id = volume_id.into();
         Self {
-            file,
-            base,
-            kept,
-            expired,
-            pinned,
+            file: Default::default(),
+            base: Default::default(),
+            kept: Default::default(),
+            expired: Default::default(),
+            pinned: Default::default(),
             volume,
             volume_id,
             id,
             time,
-            every_s,
+            every_s: Default::default(),
             size,
-            file_bytes,
-            file_hash,
-            hash,
+            file_bytes: Default::default(),
+            file_hash: Default::default(),
+            hash: Default::default(),
             restore: None,
             description: None,
         }

@@ -38,8 +38,12 @@ pub(super) fn run(job: &Arc<Job>) {
     if let Err(error) = free {
         return job.refuse(format!("{error:#}"));
     }
-    let (volumes, file_systems, steps) = Default::default();
-    let mut runner = Runner { job, volumes, file_systems, steps };
+    let mut runner = Runner {
+        job,
+        volumes: Default::default(),
+        file_systems: Default::default(),
+        steps: Default::default(),
+    };
     let end = runner.start().and_then(|()| runner.watch()).unwrap_or_else(|error| {
         // Report no failure during a shutdown: the machine ends programs itself, and its node is about to hand the
         // service over.

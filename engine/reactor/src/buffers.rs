@@ -63,8 +63,15 @@ pub(super) struct Buffers {
 impl Buffers {
     /// Creates an empty set of buffers, which takes its memory from the reactor's pool.
     pub(super) fn of(memory: Rc<RefCell<MemoryPool>>) -> Self {
-        let (slots, hashes, vacant, accounts, vacant_accounts) = Default::default();
-        Self { slots, hashes, vacant, client_bytes: 0, accounts, vacant_accounts, memory }
+        Self {
+            slots: Default::default(),
+            hashes: Default::default(),
+            vacant: Default::default(),
+            client_bytes: 0,
+            accounts: Default::default(),
+            vacant_accounts: Default::default(),
+            memory,
+        }
     }
 
     /// Like [`Self::of`], with a pool of its own.

@@ -154,8 +154,14 @@ impl Links {
 /// What the reactor calls.
 impl Links {
     pub(super) fn new(io: Io) -> Self {
-        let (sockets, arrivals, to_flush, news) = Default::default();
-        Self { board: Switchboard::new(fresh_number()), sockets, arrivals, to_flush, news, io }
+        Self {
+            board: Switchboard::new(fresh_number()),
+            sockets: Default::default(),
+            arrivals: Default::default(),
+            to_flush: Default::default(),
+            news: Default::default(),
+            io,
+        }
     }
 
     /// Ends a turn: submits what is queued. Returns the number of sends that complete at once.

@@ -44,12 +44,11 @@ pub(crate) struct Checksums {
 impl Checksums {
     pub(crate) fn new(seed: u64) -> Self {
         let rng = Rng::new(seed ^ 0x7375_6d73);
-        let (excused, in_doubt) = Default::default();
         Self {
             rng,
-            excused,
+            excused: Default::default(),
             checked: BTreeMap::new(),
-            in_doubt,
+            in_doubt: Default::default(),
             accepted: None,
             scrubbed: 0,
             is_scrubbing: false,

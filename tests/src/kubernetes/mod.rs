@@ -88,8 +88,14 @@ impl Kubernetes {
         let alive = File::create(dir.path().join("alive"))?;
         alive.lock()?;
         let bridge = Bridge::new(machines)?;
-        let (devices, running) = Default::default();
-        let mut it = Self { bridge, devices, running, sysctls: sysctls(), _alive: alive, dir };
+        let mut it = Self {
+            bridge,
+            devices: Default::default(),
+            running: Default::default(),
+            sysctls: sysctls(),
+            _alive: alive,
+            dir,
+        };
         it.sh("cd $DIR; mkdir logs state; mount -t tmpfs state state")?;
         std::os::unix::fs::symlink(images.path().join("all"), it.dir().join("state/images.tar"))?;
         it.start_control_plane()?;

@@ -81,14 +81,23 @@ impl Candidate {
     }
 
     pub(super) fn duty_floor(dir: &Path) -> Result<Self> {
-        let (only, places, json, against, sums_cache) = Default::default();
         let rounds = 0;
         let time = Duration::ZERO;
         let size = SIZE;
         let fresh = false;
         let transport = Transport::Unix;
-        let options =
-            CompareOptions { rounds, time, only, places, size, fresh, transport, json, against, sums_cache };
+        let options = CompareOptions {
+            rounds,
+            time,
+            only: Default::default(),
+            places: Default::default(),
+            size,
+            fresh,
+            transport,
+            json: Default::default(),
+            against: Default::default(),
+            sums_cache: Default::default(),
+        };
         let subject = start_floor("floor-duty", dir, &options)?;
         let uris = [subject.uri.clone()];
         Self::connect("duty floor", subject, &uris, size)

@@ -102,7 +102,6 @@ impl Rig {
     fn new(name: &str, size: u64) -> Option<(TempDir, Self)> {
         check_installed().inspect_err(|why| blkrepl_testkit::report::skipped(name, &why.to_string())).ok()?;
         let top = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let (blocks, every_s, wish, keep, taken, bookmarks) = Default::default();
         let path = top.path().join("nbd:a, b");
         let draws = number("BLKREPL_SEED").unwrap_or(1) << 32;
         Some((
@@ -111,14 +110,14 @@ impl Rig {
                 path,
                 volume_id: "1",
                 size,
-                blocks,
+                blocks: Default::default(),
                 now: 20_000 * DAY,
-                every_s,
-                wish,
-                keep,
+                every_s: Default::default(),
+                wish: Default::default(),
+                keep: Default::default(),
                 format: Format::Second,
-                taken,
-                bookmarks,
+                taken: Default::default(),
+                bookmarks: Default::default(),
                 draws,
             },
         ))

@@ -88,8 +88,15 @@ pub struct WriteCount {
 
 impl WriteCount {
     pub(crate) fn new(file: WriteCountFile, volume: VolumeId, boot: u64, now: Arc<AtomicU64>) -> Self {
-        let (first, recorded, runs) = Default::default();
-        Self { file, volume, boot, now, first, recorded, runs }
+        Self {
+            file,
+            volume,
+            boot,
+            now,
+            first: Default::default(),
+            recorded: Default::default(),
+            runs: Default::default(),
+        }
     }
 
     /// Notes the starting count; call this before the replica runs. The count first rises when this incarnation writes

@@ -87,8 +87,15 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub(crate) fn new(cluster: Arc<Cluster>, volumes: Arc<Volumes>, events: Arc<EventLog>) -> Arc<Self> {
-        let (connected, watched, keys, unrecorded) = Default::default();
-        Arc::new(Self { cluster, volumes, events, connected, watched, keys, unrecorded })
+        Arc::new(Self {
+            cluster,
+            volumes,
+            events,
+            connected: Default::default(),
+            watched: Default::default(),
+            keys: Default::default(),
+            unrecorded: Default::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Connected>> {

@@ -55,8 +55,13 @@ impl Verifications {
                 }
             }
         }
-        let (turns, saving, changed) = Default::default();
-        Self { dir, records: Mutex::new(records), turns, saving, changed }
+        Self {
+            dir,
+            records: Mutex::new(records),
+            turns: Default::default(),
+            saving: Default::default(),
+            changed: Default::default(),
+        }
     }
 
     pub(crate) fn get(&self, volume: VolumeId) -> Option<VerifyRecord> {

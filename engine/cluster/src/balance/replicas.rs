@@ -66,8 +66,15 @@ impl<'a> Layout<'a> {
             let is_for_new = pool.is_some() || state.pools.of(*node).next().is_none();
             is_for_new && state.does_full_part(*node) && room.size > 0
         });
-        let (replicas, content, booked, steps) = Default::default();
-        let mut layout = Self { state, rooms, data, replicas, content, booked, steps };
+        let mut layout = Self {
+            state,
+            rooms,
+            data,
+            replicas: Default::default(),
+            content: Default::default(),
+            booked: Default::default(),
+            steps: Default::default(),
+        };
         for volume in state.volumes.values() {
             let nodes = volume.replicas.iter().map(|replica| replica.node);
             for node in nodes.filter(|node| volume.relocation.is_none_or(|it| it.from != *node)) {

@@ -56,8 +56,14 @@ impl Rig {
     }
 
     fn at(level: Level, services: &[(&str, &str)]) -> Self {
-        let (table, placer, now, log) = Default::default();
-        let mut rig = Self { c: Cluster::pair(), table, placer, now, alive: [1, 2].into(), log };
+        let mut rig = Self {
+            c: Cluster::pair(),
+            table: Default::default(),
+            placer: Default::default(),
+            now: Default::default(),
+            alive: [1, 2].into(),
+            log: Default::default(),
+        };
         rig.c.must(ClusterOp::RaiseLevel(level));
         rig.table.became_leader(LEADERSHIP, rig.now, LogIndex(0));
         [1, 2].into_iter().for_each(|node| rig.must(ServiceOp::Offer { by: member(node, 1), offers: true }));

@@ -179,13 +179,12 @@ impl Security {
     /// The state for a cluster with these nodes and no clients.
     #[must_use]
     pub fn new(authority: Fingerprint, required: bool, nodes: BTreeMap<NodeId, Fingerprint>) -> Self {
-        let (clients, vote_only) = Default::default();
         Self {
             authority,
             required,
             nodes,
-            clients,
-            vote_only,
+            clients: Default::default(),
+            vote_only: Default::default(),
             next: None,
             rotated: false,
             checks_local_users: false,

@@ -83,8 +83,15 @@ impl Switchboard {
     /// `reactor`: a number that no other reactor of the process has.
     #[must_use]
     pub fn new(reactor: u64) -> Self {
-        let (links, channels, crowds, dials) = Default::default();
-        Self { reactor, links, channels, crowds, turn: 1, dials, check_at: Nanos(0) }
+        Self {
+            reactor,
+            links: Default::default(),
+            channels: Default::default(),
+            crowds: Default::default(),
+            turn: 1,
+            dials: Default::default(),
+            check_at: Nanos(0),
+        }
     }
 
     /// A session begins.

@@ -116,7 +116,6 @@ impl Cluster {
 
 impl World {
     pub(super) fn new(rng: Xoshiro256PlusPlus, sites: [Cluster; 2]) -> Self {
-        let (cuts, pasts, handed, violation, trace, coverage) = Default::default();
         let now = 1_000_000;
         let failing = 0;
         let is_forced = false;
@@ -127,15 +126,15 @@ impl World {
             sites,
             failing,
             is_level_held: false,
-            cuts,
-            pasts,
+            cuts: Default::default(),
+            pasts: Default::default(),
             half_restored: BTreeSet::new(),
-            handed,
+            handed: Default::default(),
             is_forced,
             has_common,
-            violation,
-            trace,
-            coverage,
+            violation: Default::default(),
+            trace: Default::default(),
+            coverage: Default::default(),
         }
     }
 

@@ -106,16 +106,15 @@ impl Links {
         let mut queue = Queue::default();
         queue.push(S, Event::Check);
         let boards = world.ids().map(|id| (id, Switchboard::new(id.0))).collect();
-        let (turning, channels, sessions, links) = Default::default();
         Self {
             turn_max: rng.pick(&[MS, 4 * MS, 12 * MS]),
             rng,
             queue,
             boards,
-            turning,
-            channels,
-            sessions,
-            links,
+            turning: Default::default(),
+            channels: Default::default(),
+            sessions: Default::default(),
+            links: Default::default(),
         }
     }
 
@@ -138,9 +137,20 @@ impl Links {
             let peer = ends[1 - place.side];
             self.board(ends[place.side].node).open(channel, far(peer));
             let detour = Detour::new(channel, peer.node, place.side == 0);
-            let (queued, own, carried, sent, received) = Default::default();
-            self.sessions
-                .insert(channel, Session { place, id, ends, detour, queued, own, carried, sent, received });
+            self.sessions.insert(
+                channel,
+                Session {
+                    place,
+                    id,
+                    ends,
+                    detour,
+                    queued: Default::default(),
+                    own: Default::default(),
+                    carried: Default::default(),
+                    sent: Default::default(),
+                    received: Default::default(),
+                },
+            );
         }
         self.sessions.get_mut(&channel)
     }

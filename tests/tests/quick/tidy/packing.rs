@@ -15,7 +15,8 @@ fn is_packed(line: &str) -> bool {
         depth += i32::from(c == '(') - i32::from(c == ')');
         depth == 0
     });
-    value == "(" || value.starts_with('(') && first_end.is_some_and(|end| &value[end..] == ");")
+    ["(", "Default::default();"].contains(&value)
+        || value.starts_with('(') && first_end.is_some_and(|end| &value[end..] == ");")
 }
 
 fn hides_condition(line: &str) -> bool {
@@ -25,6 +26,7 @@ fn hides_condition(line: &str) -> bool {
 #[test]
 fn a_packed_line_is_told_from_one_that_takes_a_result_apart() {
     assert!(is_packed("    let (a, mut b) = (f(1), 2);") && is_packed("let (a, b) = ("));
+    assert!(is_packed("let (a, b) = Default::default();"));
     assert!(!is_packed("let (a, b) = f(1, 2);") && !is_packed("let (a, b) = (x, y).max((y, x));"));
 }
 

@@ -12,7 +12,8 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
     if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
         return skipped(NAME, &reason);
     }
-    let [near, far] = [Site::NEAR_ALONE, Site::FAR_ALONE];
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
     with_sites(NAME, [near, far], 4 * MIB, |fleet| {
         let mut model = Model::blank(4 * MIB);
         let dir = fleet.home("backups").display().to_string();

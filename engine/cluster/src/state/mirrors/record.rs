@@ -243,7 +243,6 @@ impl Mirror {
     /// The record of a new mirror.
     #[must_use]
     pub fn new(id: u128, volumes: Vec<VolumeId>, settings: MirrorSettings, far: FarSite, role: Role) -> Self {
-        let (recovery, far_time, common, position, contact, comparison) = Default::default();
         let era = 0;
         let session = 0;
         let is_blank = false;
@@ -256,12 +255,12 @@ impl Mirror {
             era,
             session,
             is_blank,
-            recovery,
-            far_time,
-            common,
-            position,
-            contact,
-            comparison,
+            recovery: Default::default(),
+            far_time: Default::default(),
+            common: Default::default(),
+            position: Default::default(),
+            contact: Default::default(),
+            comparison: Default::default(),
             roster: Roster::default(),
         }
     }

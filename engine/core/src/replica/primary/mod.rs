@@ -187,7 +187,6 @@ struct Op {
 
 impl Op {
     fn new(asker: Asker, request: Request, terms: Terms, blocks: BlockRange, arrived: Nanos) -> Self {
-        let (lock, plan, left, intent, last_seq, tries, error) = Default::default();
         let stage = Stage::Lock;
         Self {
             asker,
@@ -196,13 +195,13 @@ impl Op {
             arrived,
             blocks,
             stage,
-            lock,
-            plan,
-            left,
-            intent,
-            last_seq,
-            tries,
-            error,
+            lock: Default::default(),
+            plan: Default::default(),
+            left: Default::default(),
+            intent: Default::default(),
+            last_seq: Default::default(),
+            tries: Default::default(),
+            error: Default::default(),
         }
     }
 

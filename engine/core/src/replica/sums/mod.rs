@@ -59,8 +59,16 @@ pub(crate) struct Sums {
 
 impl Sums {
     pub(crate) fn new(context: SumsContext, started: Nanos) -> Self {
-        let (files, held) = Default::default();
-        Self { files, doubt: None, recent: None, held, has_news: false, may_hash: false, context, started }
+        Self {
+            files: Default::default(),
+            doubt: None,
+            recent: None,
+            held: Default::default(),
+            has_news: false,
+            may_hash: false,
+            context,
+            started,
+        }
     }
 
     /// The table that has `blocks`, and their numbers there.

@@ -90,12 +90,11 @@ pub(super) struct Saving {
 
 impl Saving {
     pub(super) fn new() -> Self {
-        let (busy, queue, waiting, single) = Default::default();
         Self {
-            busy,
-            queue,
-            waiting,
-            single,
+            busy: Default::default(),
+            queue: Default::default(),
+            waiting: Default::default(),
+            single: Default::default(),
             saves: 0,
             cursor: None,
             is_sweep_awaited: false,

@@ -71,8 +71,14 @@ pub(super) struct Piece {
 
 impl Piece {
     pub(super) fn new(blocks: BlockRange, own: OwnCopy) -> Self {
-        let (next, wanted, asked, refused) = Default::default();
-        Self { blocks, own, next, wanted, asked, refused }
+        Self {
+            blocks,
+            own,
+            next: Default::default(),
+            wanted: Default::default(),
+            asked: Default::default(),
+            refused: Default::default(),
+        }
     }
 
     /// The results of the check; none if the primary's content does not count.
@@ -142,11 +148,22 @@ pub(super) struct Job {
 
 impl Job {
     pub(super) fn new(blocks: BlockRange, cause: Cause) -> Self {
-        let (waiter, lock, content, source, has_condemned, error) = Default::default();
         let step = Step::Queued;
         let piece = Piece::new(blocks, OwnCopy::Unreadable);
         let later = vec![blocks];
-        Self { blocks, cause, waiter, lock, step, piece, later, content, source, has_condemned, error }
+        Self {
+            blocks,
+            cause,
+            waiter: Default::default(),
+            lock: Default::default(),
+            step,
+            piece,
+            later,
+            content: Default::default(),
+            source: Default::default(),
+            has_condemned: Default::default(),
+            error: Default::default(),
+        }
     }
 
     /// When the question was sent that `node` has not answered yet.

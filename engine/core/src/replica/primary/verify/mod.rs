@@ -281,11 +281,19 @@ impl Primary {
             VerifyStep::Flush => flush = Some(local.flusher.request()),
         }
         if let Some(piece) = self.piece(id) {
-            let (open, differ, unreadable, ballots, checks) = Default::default();
             debug_assert!(piece.doing.is_none(), "a piece runs two steps at once");
             let sums = flush.and_then(|_| local.sums.save(piece.blocks));
-            piece.doing =
-                Some(RunningStep { step, lock, flush, sums, open, differ, unreadable, ballots, checks });
+            piece.doing = Some(RunningStep {
+                step,
+                lock,
+                flush,
+                sums,
+                open: Default::default(),
+                differ: Default::default(),
+                unreadable: Default::default(),
+                ballots: Default::default(),
+                checks: Default::default(),
+            });
         }
         if granted {
             self.piece_granted(local, id);

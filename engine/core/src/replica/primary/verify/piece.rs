@@ -135,9 +135,16 @@ pub(super) struct Piece {
 
 impl Piece {
     pub(super) fn new(blocks: BlockRange) -> Self {
-        let (flaws, earlier, vouched) = Default::default();
         let steps = [VerifyStep::Compare { blocks, probe: false }].into();
-        Self { blocks, doing: None, steps, flaws, earlier, vouched, repairs: 0 }
+        Self {
+            blocks,
+            doing: None,
+            steps,
+            flaws: Default::default(),
+            earlier: Default::default(),
+            vouched: Default::default(),
+            repairs: 0,
+        }
     }
 
     /// Evaluates the answers to a comparison: records the flaws that they prove, or queues a more precise comparison.
