@@ -92,6 +92,8 @@ fn p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that() {
 fn writes_wait_for_a_larger_store_only_until_a_refusal_or_for_20_s() {
     let mut rig = waiting_for_room();
     rig.command(Command::RefuseRoom(WISH)).unwrap();
+    assert_eq!((evicted(&rig), &rig.wishes[..]), (vec!["p1"], &[WISH; 2][..]), "the next batch asks again");
+    rig.command(Command::RefuseRoom(WISH)).unwrap();
     assert_eq!((rig.live()[0], evicted(&rig)), (4, vec!["p1", "p2"]));
     let mut rig = waiting_for_room();
     rig.wait(Duration::from_secs(20));
