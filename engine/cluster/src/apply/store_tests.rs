@@ -4,7 +4,7 @@ use blkrepl_core::types::{CHANGE_SLOT, Epoch, Member, NodeId, ProposalKind, Stor
 
 use crate::codec::{decode, encode};
 use crate::fixture::{Cluster, VOL, member};
-use crate::{Applied, ClusterOp, ClusterState, Level, Refused};
+use crate::{ClusterOp, ClusterState, Level, Refused};
 
 const STORE: Store = Store { id: 9, size: 8 << 20 };
 
@@ -42,8 +42,8 @@ fn r12_no_replica_gets_the_slot_of_the_change_map_or_inherits_that_map() {
     c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
     let members = c.vol().in_sync.clone();
     let last = NodeId(9);
-    let answer = c.apply(set(&c, Some(STORE), &members));
-    assert!(matches!(answer, Applied::Refused(Refused::Invalid(why)) if why.contains("replica slot")));
+    let answer = super::judge(&c.state, NodeId(1), vec![set(&c, Some(STORE), &members)]);
+    assert!(matches!(answer, Err(Refused::Invalid(why)) if why.contains("replica slot")));
     c.must(ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: last });
     c.must(set(&c, Some(STORE), &members));
     let add = |c: &Cluster| ClusterOp::AddReplica { volume: VOL, expected_epoch: c.epoch(), node: last };
