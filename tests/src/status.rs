@@ -186,7 +186,12 @@ impl VolumeStatus {
             let node = &replica.node;
             let state = format!("{} in {}", replica.state, self.name);
             if !self.in_sync.contains(node) {
-                return Err(anyhow!("{node} is not in the in-sync set {:?} ({state})", self.in_sync));
+                let progress =
+                    replica.resync.as_ref().map(|resync| format!(": {resync}")).unwrap_or_default();
+                return Err(anyhow!(
+                    "{node} is not in the in-sync set {:?} ({state}{progress})",
+                    self.in_sync
+                ));
             }
             if replica.state != "in_sync" {
                 return Err(anyhow!("{node} is {state}, primary is {primary}"));
