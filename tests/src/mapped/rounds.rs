@@ -93,7 +93,7 @@ fn faults(name: &str, count: u32, cluster: &mut Cluster, mapped: &mut Mapped, lo
             done.with_context(|| format!("{fault:?} {number}; the keeper said: {}", mapped.said()))?;
             load.wait_progress().with_context(|| format!("{fault:?} {number}: {}", mapped.said()))?;
             pauses.push(load.longest_pause()?);
-            cluster.wait_in_sync(SYNC_LIMIT)?;
+            wait_resynced(cluster)?;
         }
         pauses.sort_unstable();
         let median = pauses[pauses.len() / 2];
@@ -102,6 +102,21 @@ fn faults(name: &str, count: u32, cluster: &mut Cluster, mapped: &mut Mapped, lo
         measured(name, &format!("{fault:?} x {count}: {pauses}"));
     }
     Ok(())
+}
+
+/// Waits for as long as the resync advances. mkfs has marked every region, so the first resync compares the whole
+/// volume, and an emulated machine on a busy host does that at 3 MB/s.
+fn wait_resynced(cluster: &Cluster) -> Result<()> {
+    let mut before = None;
+    loop {
+        let Err(reason) = cluster.wait_in_sync(SYNC_LIMIT) else { return Ok(()) };
+        let replicas = cluster.volume_status()?.replicas;
+        let done = replicas.iter().find_map(|replica| replica.resync.as_ref()?["done_bytes"].as_u64());
+        if done <= before {
+            return cluster.volume_status()?.all_in_sync().context(reason);
+        }
+        before = done;
+    }
 }
 
 fn act(fault: Fault, number: u32, cluster: &mut Cluster, mapped: &mut Mapped) -> Result<()> {

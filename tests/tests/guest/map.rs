@@ -17,7 +17,7 @@ use blkrepl_tests::vm::{DiskKind, Job, Vm, VmOptions, Way, text_of, unavailable}
 use blkrepl_tests::wait::wait_until;
 
 /// Longest time for one round of each fault, all of them together, in a slow machine.
-const ROUND_LIMIT: Duration = Duration::from_secs(300);
+const ROUND_LIMIT: Duration = Duration::from_secs(600);
 const CHECK_LIMIT: Duration = Duration::from_secs(240);
 /// Cuts of one new cluster's power, and the longest time from its start or its first write to the cut.
 const CUTS: usize = 3;
