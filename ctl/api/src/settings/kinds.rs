@@ -122,10 +122,10 @@ impl Kind for Switch {
     }
 }
 
-/// The seconds until a copy is restored; 0 is never.
-pub(super) struct Patience;
+/// The seconds until a lost copy is rebuilt; 0 is never.
+pub(super) struct RebuildDelay;
 
-impl Kind for Patience {
+impl Kind for RebuildDelay {
     type Value = u64;
     const NAME: &'static str = "TIME|never";
 

@@ -13,7 +13,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use super::derive::{Keeping, group, key_of, options, settings};
-use super::kinds::{Kept, Kind, Millis, Patience, Regions, SharingWord, Switch, Window, zero_as_null};
+use super::kinds::{Kept, Kind, Millis, RebuildDelay, Regions, SharingWord, Switch, Window, zero_as_null};
 use crate::checksums::switch_word;
 use crate::differences::Differences;
 use crate::events::EventKind;
@@ -75,7 +75,7 @@ options! {
         /// Seconds after which a copy on an absent node is restored elsewhere; `null`: never.
         #[serde(with = "zero_as_null")]
         #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
-        restore_after_s: u64 as Patience,
+        restore_after_s: u64 as RebuildDelay,
         Keeping {
             read: |state, volume| state.pools.rebuilds.get(&volume.id).map_or(0, |rebuild| rebuild.after_s),
             write: |volume, _, seconds| {
