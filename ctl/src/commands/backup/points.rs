@@ -7,7 +7,6 @@ use anyhow::Result;
 use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, request, retry};
-use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
@@ -80,8 +79,6 @@ impl<'a> Points<'a> {
             go_on(self.interrupt)?;
             let done = patiently(self.interrupt, || self.invocation.ask(&request))?;
             if !done.again {
-                // The last line only names the snapshot. Those before it tell of snapshot space that was reserved.
-                done.text.rsplit_once('\n').into_iter().for_each(|(reserved, _)| console::err(reserved));
                 return Ok(request.name);
             }
             progress.tell(&done.text);

@@ -56,7 +56,8 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
         parts(&state, &volumes, &request.name)?;
     }
     let (mut lines, again) = reserve_missing_space(ops, &volumes).await?;
-    if again {
+    // A backup shows the steps on its way, but not the last answer, which only names its snapshot.
+    if again || request.origin == Origin::Backup && !lines.is_empty() {
         return Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")).going());
     }
     // The records have their snapshot space now.
