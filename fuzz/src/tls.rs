@@ -24,7 +24,7 @@ use crate::Verdict;
 use crate::input::Input;
 
 /// A node, and the makings of a client that is rustls alone.
-struct Site {
+struct Parties {
     node: Identity,
     roots: Arc<RootCertStore>,
     client: CertifiedKey,
@@ -35,7 +35,7 @@ fn provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-static SITE: LazyLock<Site> = LazyLock::new(|| {
+static PARTIES: LazyLock<Parties> = LazyLock::new(|| {
     let authority = Authority::new(Key::new().expect("a key")).expect("an authority");
     let key = Key::new().expect("a key");
     let subject = Subject::Node { id: NodeId(1), name: "n1", hosts: &[] };
@@ -44,7 +44,7 @@ static SITE: LazyLock<Site> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add(der(authority.certificate().to_pem())).expect("a root");
     let secret = PrivateKeyDer::from_pem_slice(key.to_pem().as_bytes()).expect("PEM");
-    Site {
+    Parties {
         node: Identity::new(authority.certificate(), &certificate, &key).expect("an identity"),
         roots: Arc::new(roots),
         client: CertifiedKey::from_der(vec![der(certificate.to_pem())], secret, &provider())
@@ -54,7 +54,7 @@ static SITE: LazyLock<Site> = LazyLock::new(|| {
 
 /// What a node presents.
 pub(crate) fn node() -> Identity {
-    SITE.node.clone()
+    PARTIES.node.clone()
 }
 
 /// Feeds a server what it wants of `bytes`. Returns what it still wants.
@@ -77,14 +77,14 @@ fn feed(server: &mut Handshake, bytes: &[u8], out: &mut Vec<u8>) -> Result<usize
 
 /// A whole handshake of a client that has the key of a member, and shows `certificate`.
 fn shake(certificate: Vec<u8>) -> Result<(ClientConnection, Handshake), TlsError> {
-    let own = CertifiedKey::new(vec![certificate.into()], Arc::clone(&SITE.client.key));
+    let own = CertifiedKey::new(vec![certificate.into()], Arc::clone(&PARTIES.client.key));
     let mut config = ClientConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(Arc::clone(&SITE.roots))
+        .with_root_certificates(Arc::clone(&PARTIES.roots))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     config.enable_secret_extraction = true;
     let mut client = ClientConnection::new(config.into(), ANY_NODE.try_into().expect("a name"))?;
-    let mut server = Handshake::server(&SITE.node, Purpose::Plain)?;
+    let mut server = Handshake::server(&PARTIES.node, Purpose::Plain)?;
     for _ in 0..2 {
         let mut up = Vec::new();
         let mut down = Vec::new();
@@ -102,13 +102,13 @@ fn shake(certificate: Vec<u8>) -> Result<(ClientConnection, Handshake), TlsError
 pub fn tls_handshake(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
     if input.u8().is_multiple_of(2) {
-        let mut server = Handshake::server(&SITE.node, Purpose::Plain).expect("a server");
+        let mut server = Handshake::server(&PARTIES.node, Purpose::Plain).expect("a server");
         let mut out = Vec::new();
         let wants = feed(&mut server, input.rest(), &mut out);
         assert!(out.len() <= HANDSHAKE_LEN_MAX && !matches!(wants, Ok(0)));
         return Verdict::of(wants.is_ok() && !out.is_empty());
     }
-    let genuine = SITE.client.cert[0].to_vec();
+    let genuine = PARTIES.client.cert[0].to_vec();
     let mut shown = genuine.clone();
     while !input.is_empty() {
         let at = usize::from(input.u16()) % shown.len();
@@ -124,7 +124,7 @@ pub fn tls_handshake(data: &[u8]) -> Verdict {
 /// is sealed here, unless the length's highest bit is set. Holds: what is read is the data of authentic records, in
 /// their order, without a gap.
 pub fn tls_records(data: &[u8]) -> Verdict {
-    let (client, server) = shake(SITE.client.cert[0].to_vec()).expect("a handshake");
+    let (client, server) = shake(PARTIES.client.cert[0].to_vec()).expect("a handshake");
     let (mut sequence, ConnectionTrafficSecrets::Aes256Gcm { key, iv }) =
         client.dangerous_extract_secrets().expect("keys").tx
     else {

@@ -5,7 +5,7 @@ use blkrepl_tests::netns;
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::vm::{Kind, unavailable};
 
-use crate::first::site::{MACHINES, Site};
+use crate::first::lab::{Lab, MACHINES};
 
 const HOSTS: [&str; 2] = ["db1", "db2"];
 /// `guest WORD` writes that word until `virsh` asks it to stop. Seconds later it writes `farewell`.
@@ -42,57 +42,57 @@ udevadm trigger --settle $device
 [[ $(udevadm info $device) != *ID_FS_* && $(vgs; dmsetup ls) != *inner* && $(vgs) == *vg0* ]]
 [[ $(vgs --config 'devices/global_filter=["a|.*|"]') == *inner* ]]"#;
 
-fn set_up(site: &Site) -> Result<()> {
-    site.run_on_all(&MACHINES, "dpkg -i blkrepl.deb")?;
-    site.run_on_all(&HOSTS, &format!("dpkg -i blkrepl-proxmox.deb\n{PROGRAMS}"))?;
-    site.run("db1", "blkrepl init --listen 10.0.0.1 --name db1 --start")?;
+fn set_up(lab: &Lab) -> Result<()> {
+    lab.run_on_all(&MACHINES, "dpkg -i blkrepl.deb")?;
+    lab.run_on_all(&HOSTS, &format!("dpkg -i blkrepl-proxmox.deb\n{PROGRAMS}"))?;
+    lab.run("db1", "blkrepl init --listen 10.0.0.1 --name db1 --start")?;
     for (name, number, kind) in [("db2", 2, ""), ("wit", 3, "--vote-only")] {
         let added: serde_json::Value =
-            site.run("db1", &format!("blkrepl node add {name} {kind} --json"))?.parse()?;
-        site.run(name, &format!("blkrepl join {} --listen 10.0.0.{number} --start", added["token"]))?;
+            lab.run("db1", &format!("blkrepl node add {name} {kind} --json"))?.parse()?;
+        lab.run(name, &format!("blkrepl join {} --listen 10.0.0.{number} --start", added["token"]))?;
     }
-    site.lengthen_lease()
+    lab.lengthen_lease()
 }
 
-fn scenes(site: &mut Site) -> Result<()> {
-    site.run("db1", GROUP_OF_A_GUEST)?;
-    site.run("db2", IS_HIDDEN)?;
-    site.run(
+fn scenes(lab: &mut Lab) -> Result<()> {
+    lab.run("db1", GROUP_OF_A_GUEST)?;
+    lab.run("db2", IS_HIDDEN)?;
+    lab.run(
         "db2",
         "blkrepl volume deactivate lvm; systemctl show -P Before blkrepl-active@vm | grep pve-guests",
     )?;
 
-    site.step("two kernels have one volume");
-    site.run("db1", "start one")?;
-    site.until("db1", "holds one")?;
-    site.run("db2", "start two 2>&1 | grep 'in use on db1'")?;
-    site.run("db2", "blkrepl volume activate vm --from db1; holds one; blkrepl volume deactivate vm")?;
+    lab.step("two kernels have one volume");
+    lab.run("db1", "start one")?;
+    lab.until("db1", "holds one")?;
+    lab.run("db2", "start two 2>&1 | grep 'in use on db1'")?;
+    lab.run("db2", "blkrepl volume activate vm --from db1; holds one; blkrepl volume deactivate vm")?;
 
-    site.step("the guest outlives node and watcher");
-    site.run(
+    lab.step("the guest outlives node and watcher");
+    lab.run(
         "db1",
         "systemctl kill --signal KILL blkrepl blkrepl-active@vm; sleep 2; holds one; pgrep -x guest",
     )?;
-    site.run("db1", "systemctl kill --signal TERM blkrepl-active@vm")?;
-    site.until("db1", "systemctl show -P NRestarts blkrepl-active@vm | grep -x 2")?;
-    site.wait_in_sync("vm")?;
+    lab.run("db1", "systemctl kill --signal TERM blkrepl-active@vm")?;
+    lab.until("db1", "systemctl show -P NRestarts blkrepl-active@vm | grep -x 2")?;
+    lab.wait_in_sync("vm")?;
 
-    site.step("a host is cut off");
-    site.run("db1", "ip link set eth0 down")?;
-    site.run("db2", "start two; touch /run/button")?;
-    site.until("db2", "holds farewell")?;
-    site.run("db1", "pgrep -x guest; ip link set eth0 up")?;
-    site.until("db1", "! pgrep -x guest && [ ! -e /dev/blkrepl/vm ]")?;
-    site.wait_in_sync("vm")?;
-    site.run("db2", "holds farewell; start three")?;
+    lab.step("a host is cut off");
+    lab.run("db1", "ip link set eth0 down")?;
+    lab.run("db2", "start two; touch /run/button")?;
+    lab.until("db2", "holds farewell")?;
+    lab.run("db1", "pgrep -x guest; ip link set eth0 up")?;
+    lab.until("db1", "! pgrep -x guest && [ ! -e /dev/blkrepl/vm ]")?;
+    lab.wait_in_sync("vm")?;
+    lab.run("db2", "holds farewell; start three")?;
 
-    site.step("a host shuts down, and boots");
-    site.until("db2", "holds three")?;
-    site.shut_down("db2")?;
-    site.start("db2")?;
-    site.run("db2", "blkrepl volume activate vm; holds farewell; blkrepl volume deactivate vm")?;
+    lab.step("a host shuts down, and boots");
+    lab.until("db2", "holds three")?;
+    lab.shut_down("db2")?;
+    lab.start("db2")?;
+    lab.run("db2", "blkrepl volume activate vm; holds farewell; blkrepl volume deactivate vm")?;
     let is_clean = "! ls /sys/block/nbd*/pid && ! systemctl list-units | grep blkrepl-active@";
-    HOSTS.iter().try_for_each(|host| site.until(host, is_clean))
+    HOSTS.iter().try_for_each(|host| lab.until(host, is_clean))
 }
 
 #[test]
@@ -101,6 +101,6 @@ fn long_real_devices_are_hidden_shared_fenced_and_shut_down() -> Result<()> {
         skipped("vm_hypervisors", &reason);
         return Ok(());
     }
-    let mut site = Site::boot()?;
-    set_up(&site).and_then(|()| scenes(&mut site)).with_context(|| site.journals())
+    let mut lab = Lab::boot()?;
+    set_up(&lab).and_then(|()| scenes(&mut lab)).with_context(|| lab.journals())
 }

@@ -29,7 +29,7 @@ const MIB: usize = 1 << 20;
 const FAR: &str = "far4";
 
 /// The machines, and what the volume `db` of the first cluster holds.
-struct Site<'f> {
+struct Lab<'f> {
     fleet: &'f mut Fleet,
     db: Vec<u8>,
     random: Random,
@@ -60,7 +60,7 @@ impl Drop for Piped {
     }
 }
 
-impl<'f> Site<'f> {
+impl<'f> Lab<'f> {
     /// n1, which is primary of `db`, n2, the witness n3, and [`FAR`].
     fn start(fleet: &'f mut Fleet, size: usize) -> Result<Self> {
         fleet.bridge = netns::unavailable().is_none().then(|| Bridge::new(4)).transpose()?;
@@ -73,10 +73,10 @@ impl<'f> Site<'f> {
         fleet.join("n3", "n1", &["--witness"])?;
         fleet.wait_whole("n1")?;
         fleet.wait_part(FAR)?;
-        let site = Self { fleet, db: vec![0; size], random: Random::new(1) };
-        site.ok("n1", &format!("volume create db --size {size} --replicas n1,n2"))?;
-        site.fleet.wait_whole("n1")?;
-        Ok(site)
+        let lab = Self { fleet, db: vec![0; size], random: Random::new(1) };
+        lab.ok("n1", &format!("volume create db --size {size} --replicas n1,n2"))?;
+        lab.fleet.wait_whole("n1")?;
+        Ok(lab)
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -189,92 +189,92 @@ impl<'f> Site<'f> {
 #[test]
 fn a_chain_arrives_whole_and_nothing_else_arrives() {
     with_fleet("snapshot_stream_chain", |fleet| {
-        let mut site = Site::start(fleet, 16 * MIB)?;
+        let mut lab = Lab::start(fleet, 16 * MIB)?;
         for node in ["n1", FAR] {
             // A busy machine must not cause a failover here.
-            let socket = site.fleet.home(node).join("admin.sock");
+            let socket = lab.fleet.home(node).join("admin.sock");
             status::ask::<Value>(&socket, &json!({"op": "set_lease", "ms": 10_000}))?;
         }
-        site.write(MIB + 512, 3 * MIB)?;
-        site.write(16 * MIB - 4096, 4096)?;
-        site.ok("n1", "snapshot create db@mon")?;
-        let monday = site.db.clone();
-        site.write(8 * MIB, MIB)?;
-        site.trim(2 * MIB, MIB)?;
-        site.ok("n1", "snapshot create db@tue")?;
-        site.ok("n2", "snapshot send db@mon --to mon")?;
-        site.ok("n1", "snapshot send db@tue --since mon --to tue")?;
-        ensure!(fs::metadata(site.file("tue"))?.len() < 3 * MIB as u64 / 2, "the increment is too large");
-        wrong_wishes_are_refused(&site)?;
-        spoiled_streams_are_refused(&site, "mon", "other", "was not created")?;
-        ensure!(site.volumes(FAR)?.is_empty());
-        refused(&site.run(FAR, "snapshot receive copy --from tue")?, &["receive mon first"])?;
+        lab.write(MIB + 512, 3 * MIB)?;
+        lab.write(16 * MIB - 4096, 4096)?;
+        lab.ok("n1", "snapshot create db@mon")?;
+        let monday = lab.db.clone();
+        lab.write(8 * MIB, MIB)?;
+        lab.trim(2 * MIB, MIB)?;
+        lab.ok("n1", "snapshot create db@tue")?;
+        lab.ok("n2", "snapshot send db@mon --to mon")?;
+        lab.ok("n1", "snapshot send db@tue --since mon --to tue")?;
+        ensure!(fs::metadata(lab.file("tue"))?.len() < 3 * MIB as u64 / 2, "the increment is too large");
+        wrong_wishes_are_refused(&lab)?;
+        spoiled_streams_are_refused(&lab, "mon", "other", "was not created")?;
+        ensure!(lab.volumes(FAR)?.is_empty());
+        refused(&lab.run(FAR, "snapshot receive copy --from tue")?, &["receive mon first"])?;
 
-        site.ok("n2", "snapshot send db@mon | far snapshot receive copy")?;
-        spoiled_streams_are_refused(&site, "tue", "copy", "Nothing was changed")?;
-        site.holds(FAR, "copy", &monday)?;
-        site.has_points(FAR, "copy", &["mon"])?;
+        lab.ok("n2", "snapshot send db@mon | far snapshot receive copy")?;
+        spoiled_streams_are_refused(&lab, "tue", "copy", "Nothing was changed")?;
+        lab.holds(FAR, "copy", &monday)?;
+        lab.has_points(FAR, "copy", &["mon"])?;
 
         // A change that the increment would overwrite counts, too. After a rollback it is gone.
-        site.connect(FAR, "copy")?.write(8 * MIB as u64, b"changed")?;
-        refused(&site.run(FAR, "snapshot receive copy --from tue")?, &["snapshot rollback copy@mon"])?;
-        site.has_points(FAR, "copy", &["mon"])?;
-        site.ok(FAR, "snapshot rollback copy@mon")?;
-        site.ok(FAR, "snapshot receive copy < tue")?;
-        site.holds(FAR, "copy", &site.db)?;
+        lab.connect(FAR, "copy")?.write(8 * MIB as u64, b"changed")?;
+        refused(&lab.run(FAR, "snapshot receive copy --from tue")?, &["snapshot rollback copy@mon"])?;
+        lab.has_points(FAR, "copy", &["mon"])?;
+        lab.ok(FAR, "snapshot rollback copy@mon")?;
+        lab.ok(FAR, "snapshot receive copy < tue")?;
+        lab.holds(FAR, "copy", &lab.db)?;
 
-        site.ok("n1", "snapshot delete db@tue --keep-bookmark")?;
-        site.ok("n1", "volume resize db --size 20MiB")?;
-        site.db.resize(20 * MIB, 0);
-        site.write(17 * MIB, 8192)?;
-        site.trim(16 * MIB - 4096, 4096)?;
-        site.ok("n1", "snapshot create db@wed")?;
+        lab.ok("n1", "snapshot delete db@tue --keep-bookmark")?;
+        lab.ok("n1", "volume resize db --size 20MiB")?;
+        lab.db.resize(20 * MIB, 0);
+        lab.write(17 * MIB, 8192)?;
+        lab.trim(16 * MIB - 4096, 4096)?;
+        lab.ok("n1", "snapshot create db@wed")?;
         for said in ["is received", "already"] {
-            let done = site.ok("n2", "snapshot send db@wed --since db@tue | far snapshot receive copy")?;
+            let done = lab.ok("n2", "snapshot send db@wed --since db@tue | far snapshot receive copy")?;
             ensure!(done.stdout.contains(said), "{}", done.text());
         }
-        site.holds(FAR, "copy@wed", &site.db)?;
-        site.holds(FAR, "copy@mon", &monday)?;
-        site.has_points(FAR, "copy", &["mon", "tue", "wed"])?;
-        for (sent, received) in site.points("n1", "db")?.iter().zip(site.points(FAR, "copy")?) {
+        lab.holds(FAR, "copy@wed", &lab.db)?;
+        lab.holds(FAR, "copy@mon", &monday)?;
+        lab.has_points(FAR, "copy", &["mon", "tue", "wed"])?;
+        for (sent, received) in lab.points("n1", "db")?.iter().zip(lab.points(FAR, "copy")?) {
             let is_same = ["id", "time", "size"].iter().all(|field| sent[field] == received[field]);
             ensure!(is_same && received["origin"] == "received", "{sent} became {received}");
         }
 
         // A command that is killed right after the creation leaves a volume like this.
-        site.ok("n1", "volume create empty --size 16MiB --replicas n1")?;
-        let data = |volume: &str| site.fleet.home("n1").join(format!("{volume}.data"));
+        lab.ok("n1", "volume create empty --size 16MiB --replicas n1")?;
+        let data = |volume: &str| lab.fleet.home("n1").join(format!("{volume}.data"));
         let trial = data("trial");
         let blank = fs::metadata(data("empty"))?.blocks();
         let copies = ["trial", "empty"]
-            .map(|volume| site.piped("n2", &format!("volume create {volume} --from db@mon --replicas n1")));
-        a_killed_increment_is_repeated(&mut site)?;
+            .map(|volume| lab.piped("n2", &format!("volume create {volume} --from db@mon --replicas n1")));
+        a_killed_increment_is_repeated(&mut lab)?;
         for copy in copies {
             copy?.ends_with(0)?;
         }
-        site.holds("n1", "trial", &monday)?;
-        site.holds("n1", "empty", &monday)?;
-        ensure!(site.volumes("n1")? == ["db", "empty", "trial"]);
+        lab.holds("n1", "trial", &monday)?;
+        lab.holds("n1", "empty", &monday)?;
+        ensure!(lab.volumes("n1")? == ["db", "empty", "trial"]);
         ensure!(fs::metadata(trial)?.blocks() < blank + 8 * MIB as u64 / 512, "the holes were filled");
-        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])?;
-        the_members_of_a_group_are_told_apart(&site)
+        refused(&lab.run("n1", "volume create trial --from db@mon")?, &["exists"])?;
+        the_members_of_a_group_are_told_apart(&lab)
     });
 }
 
-fn the_members_of_a_group_are_told_apart(site: &Site<'_>) -> Result<()> {
-    site.ok("n1", "snapshot create trial,empty@a")?;
-    site.ok("n1", "snapshot create trial,empty@b")?;
-    site.ok("n1", "snapshot send trial@a | far snapshot receive member")?;
-    site.ok("n1", "snapshot send empty@b --since a --to stranger")?;
-    refused(&site.run(FAR, "snapshot receive member --from stranger")?, &["only has its name"])?;
-    site.ok("n1", "snapshot send trial@b --since a | far snapshot receive member")?;
-    site.ok(FAR, "snapshot send member@b --since a --to back")?;
-    let back = site.ok("n1", "snapshot receive trial --from back")?;
+fn the_members_of_a_group_are_told_apart(lab: &Lab<'_>) -> Result<()> {
+    lab.ok("n1", "snapshot create trial,empty@a")?;
+    lab.ok("n1", "snapshot create trial,empty@b")?;
+    lab.ok("n1", "snapshot send trial@a | far snapshot receive member")?;
+    lab.ok("n1", "snapshot send empty@b --since a --to stranger")?;
+    refused(&lab.run(FAR, "snapshot receive member --from stranger")?, &["only has its name"])?;
+    lab.ok("n1", "snapshot send trial@b --since a | far snapshot receive member")?;
+    lab.ok(FAR, "snapshot send member@b --since a --to back")?;
+    let back = lab.ok("n1", "snapshot receive trial --from back")?;
     ensure!(back.stdout.contains("already"), "{}", back.text());
     Ok(())
 }
 
-fn wrong_wishes_are_refused(site: &Site<'_>) -> Result<()> {
+fn wrong_wishes_are_refused(lab: &Lab<'_>) -> Result<()> {
     for (line, words) in [
         ("snapshot send db@mon --to mon", "mon exists"),
         ("snapshot send db@mon --since tue --to x", "not older"),
@@ -285,85 +285,85 @@ fn wrong_wishes_are_refused(site: &Site<'_>) -> Result<()> {
         ("snapshot receive copy", "empty"),
         ("snapshot receive copy --from ../n1/node.toml", "not a stream"),
     ] {
-        refused(&site.run("n1", line)?, &[words])?;
+        refused(&lab.run("n1", line)?, &[words])?;
     }
-    ensure!(fs::read_dir(site.file(""))?.count() == 2, "a refused command has left a file");
+    ensure!(fs::read_dir(lab.file(""))?.count() == 2, "a refused command has left a file");
     Ok(())
 }
 
 /// Gives a cut stream to `volume`, and a damaged one to `copy`.
-fn spoiled_streams_are_refused(site: &Site<'_>, name: &str, volume: &str, outcome: &str) -> Result<()> {
-    let mut stream = fs::read(site.file(name))?;
-    let mut cut = site.piped(FAR, &format!("snapshot receive {volume}"))?;
+fn spoiled_streams_are_refused(lab: &Lab<'_>, name: &str, volume: &str, outcome: &str) -> Result<()> {
+    let mut stream = fs::read(lab.file(name))?;
+    let mut cut = lab.piped(FAR, &format!("snapshot receive {volume}"))?;
     cut.feed(&stream[..stream.len() - 1])?;
     drop(cut.0.stdin.take());
     let late = stream.len() - 200;
     stream[late] ^= 1;
-    fs::write(site.file("flipped"), stream)?;
-    refused(&site.run(FAR, "snapshot receive copy --from flipped")?, &["damaged", outcome])?;
+    fs::write(lab.file("flipped"), stream)?;
+    refused(&lab.run(FAR, "snapshot receive copy --from flipped")?, &["damaged", outcome])?;
     let said = cut.ends_with(1)?;
     ensure!(said.contains("cut off") && said.contains(outcome), "{said}");
     Ok(())
 }
 
-fn a_killed_increment_is_repeated(site: &mut Site<'_>) -> Result<()> {
-    site.write(0, MIB)?;
-    site.ok("n1", "snapshot create db@thu")?;
-    site.ok("n1", "snapshot send db@thu --since wed --to thu")?;
-    site.kill_at("\"name\":\"thu\"", "snapshot receive copy --from thu")?;
-    site.has_points(FAR, "copy", &["mon", "tue", "wed", "thu.unfinished"])?;
+fn a_killed_increment_is_repeated(lab: &mut Lab<'_>) -> Result<()> {
+    lab.write(0, MIB)?;
+    lab.ok("n1", "snapshot create db@thu")?;
+    lab.ok("n1", "snapshot send db@thu --since wed --to thu")?;
+    lab.kill_at("\"name\":\"thu\"", "snapshot receive copy --from thu")?;
+    lab.has_points(FAR, "copy", &["mon", "tue", "wed", "thu.unfinished"])?;
     // Only the stream's own ranges may differ from the base.
-    let mut client = site.connect(FAR, "copy")?;
+    let mut client = lab.connect(FAR, "copy")?;
     client.write(4096, b"not written yet")?;
     client.write(12 * MIB as u64, b"somebody else")?;
     drop(client);
-    refused(&site.run(FAR, "snapshot receive copy --from thu")?, &["has changed since wed", "not finished"])?;
-    site.connect(FAR, "copy")?.write(12 * MIB as u64, &[0; 4096])?;
-    site.ok(FAR, "snapshot receive copy --from thu")?;
-    site.has_points(FAR, "copy", &["mon", "tue", "wed", "thu"])?;
-    site.holds(FAR, "copy@thu", &site.db)
+    refused(&lab.run(FAR, "snapshot receive copy --from thu")?, &["has changed since wed", "not finished"])?;
+    lab.connect(FAR, "copy")?.write(12 * MIB as u64, &[0; 4096])?;
+    lab.ok(FAR, "snapshot receive copy --from thu")?;
+    lab.has_points(FAR, "copy", &["mon", "tue", "wed", "thu"])?;
+    lab.holds(FAR, "copy@thu", &lab.db)
 }
 
 #[test]
 fn a_transfer_outlives_a_failover_and_can_be_interrupted() {
     with_fleet("snapshot_stream_failover", |fleet| {
         // More than a sender reads ahead, so that it needs the new primary.
-        let mut site = Site::start(fleet, 16 * MIB)?;
-        site.write(0, 16 * MIB)?;
-        site.ok("n1", "snapshot create db@mon")?;
-        let mut send = site.piped("n1", "snapshot send db@mon")?;
+        let mut lab = Lab::start(fleet, 16 * MIB)?;
+        lab.write(0, 16 * MIB)?;
+        lab.ok("n1", "snapshot create db@mon")?;
+        let mut send = lab.piped("n1", "snapshot send db@mon")?;
         let mut output = send.0.stdout.take().context("no output")?;
         let mut stream = vec![0; MIB];
         output.read_exact(&mut stream)?;
-        site.fleet.end("n1", Signal::KILL)?;
+        lab.fleet.end("n1", Signal::KILL)?;
         output.read_to_end(&mut stream)?;
         send.ends_with(0)?;
-        site.fleet.serve("n1")?;
-        site.fleet.wait_whole("n2")?;
+        lab.fleet.serve("n1")?;
+        lab.fleet.wait_whole("n2")?;
 
         let (first, rest) = stream.split_at(4 * MIB);
-        let mut receive = site.piped(FAR, "snapshot receive copy")?;
+        let mut receive = lab.piped(FAR, "snapshot receive copy")?;
         receive.feed(first)?;
         kill_process(Pid::from_child(&receive.0), Signal::INT)?;
-        ensure!(receive.ends_with(1)?.contains("interrupted") && site.volumes(FAR)?.is_empty());
+        ensure!(receive.ends_with(1)?.contains("interrupted") && lab.volumes(FAR)?.is_empty());
 
-        site.piped(FAR, "snapshot receive copy")?.feed(first)?;
-        let left = site.volumes(FAR)?;
-        ensure!(left == ["copy"] && site.ok(FAR, "snapshot create copy@half").is_err(), "{left:?}");
-        fs::write(site.file("mon"), &stream)?;
-        site.ok(FAR, "snapshot receive copy --from mon")?;
-        ensure!(site.volumes(FAR)? == ["copy"]);
-        site.holds(FAR, "copy@mon", &site.db)?;
+        lab.piped(FAR, "snapshot receive copy")?.feed(first)?;
+        let left = lab.volumes(FAR)?;
+        ensure!(left == ["copy"] && lab.ok(FAR, "snapshot create copy@half").is_err(), "{left:?}");
+        fs::write(lab.file("mon"), &stream)?;
+        lab.ok(FAR, "snapshot receive copy --from mon")?;
+        ensure!(lab.volumes(FAR)? == ["copy"]);
+        lab.holds(FAR, "copy@mon", &lab.db)?;
 
-        let mut receive = site.piped("n2", "snapshot receive twin --replicas n1,n2")?;
+        let mut receive = lab.piped("n2", "snapshot receive twin --replicas n1,n2")?;
         receive.feed(first)?;
-        site.fleet.wait_whole("n2")?;
-        site.fleet.end("n1", Signal::KILL)?;
-        site.fleet.serve("n1")?;
-        site.fleet.wait_whole("n2")?;
+        lab.fleet.wait_whole("n2")?;
+        lab.fleet.end("n1", Signal::KILL)?;
+        lab.fleet.serve("n1")?;
+        lab.fleet.wait_whole("n2")?;
         receive.feed(rest)?;
         drop(receive.0.stdin.take());
         receive.ends_with(0)?;
-        site.holds("n2", "twin@mon", &site.db)
+        lab.holds("n2", "twin@mon", &lab.db)
     });
 }

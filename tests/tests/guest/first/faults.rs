@@ -8,7 +8,7 @@ use blkrepl_tests::vm::text_of;
 use blkrepl_tests::wait::wait_until;
 
 use super::NAME;
-use super::site::{LIMIT, Site};
+use super::lab::{LIMIT, Lab};
 
 /// The writer is only a part of the unit that the service names. It ignores SIGTERM while there is a file `stubborn`.
 const UNITS: &str = r#"
@@ -56,37 +56,37 @@ const SUPERVISOR: &str = "$(cat /sys/fs/cgroup/blkrepl/supervisor/cgroup.procs)"
 /// The time to fence does not grow with the lease, so a host that stands still can make one attempt miss it.
 const ATTEMPTS: usize = 3;
 
-pub(crate) fn run(site: &mut Site) -> Result<()> {
-    site.step("keeper and node are killed");
-    the_database_outlives_keeper_and_node(site)?;
-    site.step("a service with two volumes");
-    site.run_on_all(&["db1", "db2"], UNITS)?;
+pub(crate) fn run(lab: &mut Lab) -> Result<()> {
+    lab.step("keeper and node are killed");
+    the_database_outlives_keeper_and_node(lab)?;
+    lab.step("a service with two volumes");
+    lab.run_on_all(&["db1", "db2"], UNITS)?;
     // The module stays while its timer runs.
-    site.run(
+    lab.run(
         "db1",
         "if rmmod softdog; then exit 1; fi; blkrepl service stop db; rmmod softdog; modprobe softdog",
     )?;
-    site.run("db1", SERVICE)?;
-    site.step("db1 is cut off");
-    a_node_that_is_cut_off_needs_no_reset(site)?;
-    site.step("db2 shuts down");
-    site.run("db1", "rmmod softdog; modprobe softdog soft_noboot=0")?;
-    a_machine_that_shuts_down_hands_over(site)?;
-    site.step("the supervisor of db1 hangs");
-    a_hung_supervisor_is_reset_first(site)?;
-    site.step("done");
+    lab.run("db1", SERVICE)?;
+    lab.step("db1 is cut off");
+    a_node_that_is_cut_off_needs_no_reset(lab)?;
+    lab.step("db2 shuts down");
+    lab.run("db1", "rmmod softdog; modprobe softdog soft_noboot=0")?;
+    a_machine_that_shuts_down_hands_over(lab)?;
+    lab.step("the supervisor of db1 hangs");
+    a_hung_supervisor_is_reset_first(lab)?;
+    lab.step("done");
     Ok(())
 }
 
-fn wait_running(site: &Site, node: &str) -> Result<()> {
+fn wait_running(lab: &Lab, node: &str) -> Result<()> {
     let is_there = format!(r#".state == "running" and .node == "{node}""#);
-    site.until(node, "systemctl is-active writer")?;
-    site.until("wit", &format!("[ $(blkrepl service show busy --json | jq '{is_there}') = true ]"))?;
-    site.service("busy").map(drop)
+    lab.until(node, "systemctl is-active writer")?;
+    lab.until("wit", &format!("[ $(blkrepl service show busy --json | jq '{is_there}') = true ]"))?;
+    lab.service("busy").map(drop)
 }
 
-fn wait_in_sync(site: &Site) -> Result<()> {
-    site.wait_in_sync("outer").and_then(|()| site.wait_in_sync("inner"))
+fn wait_in_sync(lab: &Lab) -> Result<()> {
+    lab.wait_in_sync("outer").and_then(|()| lab.wait_in_sync("inner"))
 }
 
 fn count(file: &Path, text: &str) -> usize {
@@ -94,47 +94,47 @@ fn count(file: &Path, text: &str) -> usize {
 }
 
 /// Only a new keeper can give the device the connection that it needs after the node's death.
-fn the_database_outlives_keeper_and_node(site: &Site) -> Result<()> {
-    let before = site.service("db")?;
-    site.run(
+fn the_database_outlives_keeper_and_node(lab: &Lab) -> Result<()> {
+    let before = lab.service("db")?;
+    lab.run(
         "db1",
         r#"kill -KILL $(blkrepl mapped --json | jq '.. | .keeper? | numbers')
         systemctl kill -s KILL blkrepl
         runuser -u postgres -- psql -c 'INSERT INTO orders VALUES (3)'"#,
     )?;
-    site.wait_nodes_up()?;
-    let after = site.service("db")?;
+    lab.wait_nodes_up()?;
+    let after = lab.service("db")?;
     ensure!(before["history"] == after["history"], "the database was restarted: {after}");
     Ok(())
 }
 
-fn a_node_that_is_cut_off_needs_no_reset(site: &Site) -> Result<()> {
-    let resets = || count(site.vm("db1").console(), "softdog: Triggered");
+fn a_node_that_is_cut_off_needs_no_reset(lab: &Lab) -> Result<()> {
+    let resets = || count(lab.vm("db1").console(), "softdog: Triggered");
     for _ in 0..ATTEMPTS {
-        wait_in_sync(site)?;
-        site.run("db1", "blkrepl service move busy --to db1")?;
+        wait_in_sync(lab)?;
+        lab.run("db1", "blkrepl service move busy --to db1")?;
         let before = resets();
         // More than the primary takes in, so that the kernel is stuck in sending. The service did not start this one.
         let flood = "dd if=/dev/zero of=/srv/outer/flood bs=96M count=1 oflag=direct";
-        site.run(
+        lab.run(
             "db1",
             &format!(
                 "echo kept >/srv/outer/note; sync -f /srv/outer; touch /run/stubborn; {CUT_OFF}\n{flood} &"
             ),
         )?;
-        site.until("db1", &format!(r#"[ -z "{SUPERVISOR}" ]"#))?;
-        let left = site.run(
+        lab.until("db1", &format!(r#"[ -z "{SUPERVISOR}" ]"#))?;
+        let left = lab.run(
             "db1",
             "set +e; pgrep -af 'sleep 7777|/root/writer|flood|blkrepl map'; ip -o address show to 10.0.0.101
             grep /srv/outer /proc/mounts; cat /sys/block/nbd*/backend; systemctl is-active writer | grep ^activ; true",
         )?;
         ensure!(left.is_empty(), "db1 is cut off, and has kept: {left}");
         let took =
-            site.run("db1", "journalctl -b -o cat | sed -n 's/.*ended by force.*took_ms=//p' | tail -n 1")?;
+            lab.run("db1", "journalctl -b -o cat | sed -n 's/.*ended by force.*took_ms=//p' | tail -n 1")?;
         measured(NAME, &format!("a node that is cut off ends its service in {} ms", took.trim()));
-        site.until("db2", "grep kept /srv/outer/note")?;
-        site.run("db1", "rm /run/stubborn; tc qdisc del dev eth0 root")?;
-        wait_running(site, "db2")?;
+        lab.until("db2", "grep kept /srv/outer/note")?;
+        lab.run("db1", "rm /run/stubborn; tc qdisc del dev eth0 root")?;
+        wait_running(lab, "db2")?;
         if resets() == before {
             return Ok(());
         }
@@ -143,30 +143,30 @@ fn a_node_that_is_cut_off_needs_no_reset(site: &Site) -> Result<()> {
 }
 
 /// The service goes to the node that was cut off.
-fn a_machine_that_shuts_down_hands_over(site: &mut Site) -> Result<()> {
-    wait_in_sync(site)?;
-    site.run("db2", ": >/srv/outer/stopped")?;
-    site.shut_down("db2")?;
-    site.start("db2")?;
-    wait_running(site, "db1")?;
+fn a_machine_that_shuts_down_hands_over(lab: &mut Lab) -> Result<()> {
+    wait_in_sync(lab)?;
+    lab.run("db2", ": >/srv/outer/stopped")?;
+    lab.shut_down("db2")?;
+    lab.start("db2")?;
+    wait_running(lab, "db1")?;
     // Nothing flushes these lines but the unmount.
-    let stopped = site.run("db1", "sort /srv/outer/stopped")?;
+    let stopped = lab.run("db1", "sort /srv/outer/stopped")?;
     ensure!(stopped == "command\nwriter\n", "db2 did not stop the service in order: {stopped:?}");
-    ensure!(count(site.vm("db2").console(), "JBD2: I/O error") == 0, "db2 lost a device before the unmount");
+    ensure!(count(lab.vm("db2").console(), "JBD2: I/O error") == 0, "db2 lost a device before the unmount");
     Ok(())
 }
 
-fn a_hung_supervisor_is_reset_first(site: &mut Site) -> Result<()> {
-    wait_in_sync(site)?;
-    let starts = || count(site.vm("db2").log(), "busy starts");
-    let is_reset = || count(site.vm("db1").console(), "softdog: Initiating system reboot") > 0;
+fn a_hung_supervisor_is_reset_first(lab: &mut Lab) -> Result<()> {
+    wait_in_sync(lab)?;
+    let starts = || count(lab.vm("db2").log(), "busy starts");
+    let is_reset = || count(lab.vm("db1").console(), "softdog: Initiating system reboot") > 0;
     ensure!(!is_reset(), "db1 was reset without a reason");
     let before = starts();
-    site.vm("db1").start(&format!("{CUT_OFF}; kill -STOP {SUPERVISOR}"), LIMIT)?;
+    lab.vm("db1").start(&format!("{CUT_OFF}; kill -STOP {SUPERVISOR}"), LIMIT)?;
     wait_until("the reset of db1", LIMIT, is_reset)?;
     ensure!(starts() == before, "db2 started the service before db1 was reset");
-    site.cut_power("db1")?;
-    wait_running(site, "db2")?;
-    ensure!(count(site.vm("db2").log(), "busy starts") == before + 1, "db2 did not start the service once");
+    lab.cut_power("db1")?;
+    wait_running(lab, "db2")?;
+    ensure!(count(lab.vm("db2").log(), "busy starts") == before + 1, "db2 did not start the service once");
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! the faults of `faults`. Skipped where machines cannot be booted.
 
 mod faults;
-pub(crate) mod site;
+pub(crate) mod lab;
 
 use std::fs;
 use std::time::Instant;
@@ -15,8 +15,8 @@ use blkrepl_tests::report::{human, measured, skipped};
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{Kind, unavailable};
 
-pub(crate) use site::SOFTDOG;
-use site::{LEASE, MACHINES, Site};
+pub(crate) use lab::SOFTDOG;
+use lab::{LEASE, Lab, MACHINES};
 
 const NAME: &str = "vm_first";
 /// The most commands that the page may take until the database runs, on all machines together.
@@ -117,19 +117,19 @@ fn the_database_takes_as_few_commands_as_the_page_says() -> Result<()> {
 }
 
 /// What happens before a section, and is no command of the page.
-fn enter(site: &mut Site, section: u32) -> Result<()> {
-    site.step(&format!("section {section}"));
+fn enter(lab: &mut Lab, section: u32) -> Result<()> {
+    lab.step(&format!("section {section}"));
     match section {
-        2 => site.lengthen_lease()?,
+        2 => lab.lengthen_lease()?,
         FIRST_FAULT => {
-            site.wait_in_sync("db")?;
+            lab.wait_in_sync("db")?;
             let on_lvm = "[ $(lvs --noheadings vg0 | wc -l) = 1 ]; test ! -f /var/lib/blkrepl/db.data";
-            site.run_on_all(&["db1", "db2"], on_lvm)?;
+            lab.run_on_all(&["db1", "db2"], on_lvm)?;
             // What was installed has long been on a disk where people do this; here half a minute ago.
-            site.run("db1", "sync -f /etc")?;
+            lab.run("db1", "sync -f /etc")?;
             let begun = Instant::now();
-            site.cut_power("db1")?;
-            site.until("wit", "/usr/lib/postgresql/15/bin/pg_isready -t 2 -h 10.0.0.100")?;
+            lab.cut_power("db1")?;
+            lab.until("wit", "/usr/lib/postgresql/15/bin/pg_isready -t 2 -h 10.0.0.100")?;
             let took = human(begun.elapsed());
             measured(
                 NAME,
@@ -137,31 +137,31 @@ fn enter(site: &mut Site, section: u32) -> Result<()> {
             );
         }
         5 => {
-            site.start("db1")?;
-            site.wait_in_sync("db")?;
-            ensure!(site.service("db")?["node"] == "db2", "the database moved back by itself");
+            lab.start("db1")?;
+            lab.wait_in_sync("db")?;
+            ensure!(lab.service("db")?["node"] == "db2", "the database moved back by itself");
         }
         _ => {}
     }
     Ok(())
 }
 
-fn follow(site: &mut Site, page: &[Block]) -> Result<()> {
+fn follow(lab: &mut Lab, page: &[Block]) -> Result<()> {
     let mut section = 0;
     let mut token = String::new();
     let mut said = String::new();
     for block in page {
         if block.section != section {
             section = block.section;
-            enter(site, section)?;
+            enter(lab, section)?;
         }
-        said = site.run_on_all(&block.machines, &block.script.replace("TOKEN", &token))?;
+        said = lab.run_on_all(&block.machines, &block.script.replace("TOKEN", &token))?;
         if block.script.starts_with("blkrepl node add") {
             said.trim().clone_into(&mut token);
         }
     }
     ensure!(said.lines().last() == Some("2"), "two orders were taken, and there are: {said}");
-    let log = site.run("db1", "dmesg")? + &site.run("db2", "dmesg")?;
+    let log = lab.run("db1", "dmesg")? + &lab.run("db2", "dmesg")?;
     ensure!(!log.contains("I/O error"), "a kernel was told of an error: {log}");
     Ok(())
 }
@@ -176,10 +176,10 @@ fn the_page_for_newcomers_works_as_written() -> Result<()> {
         return Ok(());
     }
     let mut consoles = String::new();
-    let result = Site::boot().and_then(|mut site| {
-        let result = follow(&mut site, &page).and_then(|()| faults::run(&mut site));
+    let result = Lab::boot().and_then(|mut lab| {
+        let result = follow(&mut lab, &page).and_then(|()| faults::run(&mut lab));
         if result.is_err() {
-            consoles = site.journals();
+            consoles = lab.journals();
         }
         result
     });

@@ -13,7 +13,7 @@ use blkrepl_tests::{Cluster, ClusterOptions, scenario, with_cluster};
 use serde_json::Value;
 
 use super::{LIMIT, ask, create_service, items, json, must, no_services, prepare};
-use crate::watching::site::http;
+use crate::watching::watched::http;
 
 /// The kind of a finding, its subject, the words by which summaries name it, and the kind of its first notice.
 type Expected = (&'static str, &'static str, &'static str, &'static str);

@@ -8,9 +8,9 @@ hostname "$name"
 [ ! -e /proc/sysrq-trigger ] || mount -n --bind /dev/null /proc/sysrq-trigger
 mount -n --bind -o ro /proc/sys /proc/sys
 mount -n -t tmpfs -o mode=755 run /run
-mkdir -p /run/dev/shm /run/site
-ln -s "site/$name/node" /run/blkrepl
-mount -n --bind "$dir" /run/site
+mkdir -p /run/dev/shm /run/lab
+ln -s "lab/$name/node" /run/blkrepl
+mount -n --bind "$dir" /run/lab
 cp -a /dev/null /dev/zero /dev/random /dev/urandom /dev/fd /dev/stdin /dev/stdout /dev/stderr /run/dev
 chmod 1777 /run/dev/shm
 mount -n --bind /run/dev /dev

@@ -11,5 +11,5 @@ case $action in
         echo '<resource-agent name="fence_test"><parameters><parameter name="port"/></parameters>'
         echo '<actions><action name="off"/><action name="reboot"/><action name="monitor"/></actions></resource-agent>'
         ;;
-    off | reboot) test -e "/run/site/$host.off" ;;
+    off | reboot) test -e "/run/lab/$host.off" ;;
 esac

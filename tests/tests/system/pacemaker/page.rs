@@ -19,7 +19,7 @@ use super::host::{self, Host, LIMIT};
 
 const NAME: &str = "pacemaker";
 const PAIR: [&str; 2] = ["db1", "db2"];
-const CONFIG: &str = "--config /run/site/$HOSTNAME/node.toml";
+const CONFIG: &str = "--config /run/lab/$HOSTNAME/node.toml";
 const PROGRAMS: [&str; 9] =
     ["corosync", "pacemakerd", "crm_resource", "ocf-tester", "crm", "pcs", "jq", "nbdsh", "nsenter"];
 
@@ -45,7 +45,7 @@ fn other(name: &str) -> &'static str {
 }
 
 /// Two Pacemaker hosts with data nodes, and a witness outside Pacemaker.
-struct Site<'a> {
+struct Lab<'a> {
     dir: &'a Path,
     bridge: Bridge,
     hosts: BTreeMap<&'static str, Host>,
@@ -53,28 +53,28 @@ struct Site<'a> {
     writers: Vec<&'static str>,
 }
 
-impl<'a> Site<'a> {
+impl<'a> Lab<'a> {
     fn start(dir: &'a Path) -> Result<Self> {
-        let mut site = Self { dir, bridge: Bridge::new(3)?, hosts: BTreeMap::new(), writers: Vec::new() };
+        let mut lab = Self { dir, bridge: Bridge::new(3)?, hosts: BTreeMap::new(), writers: Vec::new() };
         for name in ["db1", "db2", "wit"] {
-            site.boot(name)?;
+            lab.boot(name)?;
         }
-        let first = &site.hosts["db1"];
-        for (name, host) in &site.hosts {
+        let first = &lab.hosts["db1"];
+        for (name, host) in &lab.hosts {
             let begin = match *name {
                 "db1" => "init --name db1".to_owned(),
                 "db2" => format!("join {}", first.run("blkrepl node add db2")?),
                 _ => format!("join {}", first.run("blkrepl node add wit --witness")?),
             };
             let address = Bridge::addr(number(name));
-            host.run(&format!("blkrepl {begin} --listen {address} --dir /run/site/{name}/node {CONFIG}"))?;
+            host.run(&format!("blkrepl {begin} --listen {address} --dir /run/lab/{name}/node {CONFIG}"))?;
             host.daemon("blkrepl", &format!("serve {CONFIG}"))?;
             host.until("blkrepl --json status | jq '.leader != null and .feature_level > 1'", "true")?;
         }
         first.until("blkrepl --json node list | jq 'all(.votes and .reachable)'", "true")?;
         first.run("blkrepl volume create db --size 4MiB --replicas db1,db2")?;
         first.until("crm_mon --output-as=xml | grep -c '<node .* online=\"true\"'", "2")?;
-        Ok(site)
+        Ok(lab)
     }
 
     fn boot(&mut self, name: &'static str) -> Result<()> {
@@ -145,11 +145,11 @@ impl<'a> Site<'a> {
     }
 }
 
-fn with_site(tool: &str, then: impl FnOnce(&mut Site, &'static str) -> Result<()>) -> Result<()> {
+fn with_lab(tool: &str, then: impl FnOnce(&mut Lab, &'static str) -> Result<()>) -> Result<()> {
     let dir = scratch_dir()?;
-    let result = Site::start(dir.path()).and_then(|mut site| {
-        let promoted = site.configure_and_move(tool)?;
-        then(&mut site, promoted)
+    let result = Lab::start(dir.path()).and_then(|mut lab| {
+        let promoted = lab.configure_and_move(tool)?;
+        then(&mut lab, promoted)
     });
     result.with_context(|| blkrepl_tests::evidence::told(keep_tree(&format!("{NAME}_{tool}"), dir.path())))
 }
@@ -160,11 +160,11 @@ fn the_page_promotes_moves_and_fails_over_without_failback() -> Result<()> {
         skipped(NAME, &reason);
         return Ok(());
     }
-    // A build needs the network that the sites leave.
+    // A build needs the network that the labs leave.
     blkrepl()?;
-    // Both sites wait most of the time.
-    let crm = std::thread::spawn(|| with_site("crm", |site, promoted| site.lose_and_return(promoted)));
-    let pcs = std::thread::spawn(|| with_site("pcs", |_, _| Ok(())));
+    // Both labs wait most of the time.
+    let crm = std::thread::spawn(|| with_lab("crm", |lab, promoted| lab.lose_and_return(promoted)));
+    let pcs = std::thread::spawn(|| with_lab("pcs", |_, _| Ok(())));
     let crm = crm.join();
     let pcs = pcs.join();
     crm.unwrap().and(pcs.unwrap())

@@ -11,7 +11,7 @@ use blkrepl_tests::proc::{is_root, run_ok};
 use blkrepl_tests::wait::{wait_for, wait_until};
 use serde_json::{Value, json};
 
-use super::site::LIMIT;
+use super::watched::LIMIT;
 
 const FLAGS: &str = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking \
                      --disable-component-update --disable-sync --no-proxy-server --hide-scrollbars \

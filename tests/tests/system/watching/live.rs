@@ -12,15 +12,15 @@ use blkrepl_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::site::{Client, LIMIT, with_site};
 use super::tmux::Tmux;
+use super::watched::{Client, LIMIT, with_watched};
 
 #[test]
 fn an_operator_watches_and_acts_in_a_terminal() {
     if let Some(reason) = missing(&["tmux"]) {
         return skipped("watch_terminal", &reason);
     }
-    with_site("watch_terminal", &[("db", 8 << 20), ("wal", 8 << 20)], |cluster, _| {
+    with_watched("watch_terminal", &[("db", 8 << 20), ("wal", 8 << 20)], |cluster, _| {
         let tmux = Tmux::start(cluster.dir(), 120, 30)?;
         tmux.watch(cluster, "n2", "")?;
         tmux.wait(&["db and wal are served and in sync", "> db served 8 MiB 0 0 B/s - - - *n1 n2 in sync"])?;
@@ -99,7 +99,7 @@ fn gives_the_terminal_back(cluster: &Cluster, tmux: Tmux) -> Result<()> {
 
 #[test]
 fn without_a_terminal_each_reading_is_a_line() {
-    with_site("watch_lines", &[("db", 8 << 20)], |cluster, _| {
+    with_watched("watch_lines", &[("db", 8 << 20)], |cluster, _| {
         let start = |name: &str, more: &[&str]| {
             let mut command = Command::new(blkrepl()?);
             command.arg("--admin").arg(cluster.node("n3")?.admin).args(["status", "-w", "--interval", "0.2"]);

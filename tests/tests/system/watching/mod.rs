@@ -4,5 +4,5 @@ mod browser;
 mod live;
 mod page;
 mod pictures;
-pub(crate) mod site;
 mod tmux;
+pub(crate) mod watched;

@@ -14,7 +14,7 @@ use blkrepl_tests::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use super::site::{Client, LIMIT, http, with_site};
+use super::watched::{Client, LIMIT, http, with_watched};
 
 const SECRET: &str = "s3cret";
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -28,7 +28,7 @@ fn the_page_follows_a_cluster_through_a_bad_night() {
     let mut names: Vec<_> = (0..11).map(|n| format!("v{n:02}")).collect();
     names.push("a-volume-with-a-name-that-is-too-long-for-a-phone".into());
     let volumes: Vec<_> = names.iter().map(|name| (name.as_str(), 1 << 20)).collect();
-    with_site("page", &volumes, |cluster, addresses| {
+    with_watched("page", &volumes, |cluster, addresses| {
         let shots = target_dir()?.join("test-logs/page");
         fs::create_dir_all(&shots)?;
         let client = Client::start(cluster, "v03", Duration::from_millis(20))?;

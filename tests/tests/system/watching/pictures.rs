@@ -10,8 +10,8 @@ use blkrepl_tests::fleet::Fleet;
 use blkrepl_tests::sites::Site;
 
 use super::browser::Browser;
-use super::site::{Client, with_site};
 use super::tmux::Tmux;
+use super::watched::{Client, with_watched};
 
 /// Name, MiB, and the milliseconds for which its client rests.
 const VOLUMES: [(&str, u64, u64); 4] =
@@ -25,7 +25,7 @@ const TEXT: &str = "#e5eaf1";
 #[test]
 #[ignore = "takes minutes; docs/pictures/make runs it"]
 fn during_a_failover() {
-    with_site("pictures", &VOLUMES.map(|(name, mib, _)| (name, mib << 20)), |cluster, addresses| {
+    with_watched("pictures", &VOLUMES.map(|(name, mib, _)| (name, mib << 20)), |cluster, addresses| {
         let out = target_dir()?.join("pictures");
         fs::create_dir_all(&out)?;
         cluster.cli("n2", &["move", "files", "--to", "n2"])?.ok()?;

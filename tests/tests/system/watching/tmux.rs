@@ -9,7 +9,7 @@ use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::proc::run;
 use blkrepl_tests::wait::wait_for;
 
-use super::site::LIMIT;
+use super::watched::LIMIT;
 
 pub(crate) struct Tmux {
     socket: PathBuf,

@@ -39,7 +39,7 @@ printf '[Service]\nExecStartPre=/bin/sh /etc/timing\n' >/etc/systemd/system/blkr
 /// The disk of each data machine, for its volume group.
 const DISK: u64 = 1 << 30;
 
-pub(crate) struct Site {
+pub(crate) struct Lab {
     machines: BTreeMap<&'static str, Vm>,
     begun: Instant,
 }
@@ -56,12 +56,12 @@ fn start(name: &str, vm: &mut Vm) -> Result<()> {
     vm.wait_started(LIMIT).map(drop)
 }
 
-impl Site {
+impl Lab {
     pub(crate) fn boot() -> Result<Self> {
         // The machines' wire is a multicast group. In a namespace of its own, no real network hears of it.
         NetNs::new()?.enter()?;
         run_ok("ip", &["route", "add", GROUP, "dev", "lo", "src", "127.0.0.1"], LIMIT)?;
-        let mut site = Self { machines: BTreeMap::new(), begun: Instant::now() };
+        let mut lab = Self { machines: BTreeMap::new(), begun: Instant::now() };
         let scratch = scratch_dir()?;
         let package = dist::package(blkrepl()?, scratch.path())?;
         for name in MACHINES {
@@ -74,18 +74,18 @@ impl Site {
                 package.with_file_name("blkrepl-proxmox.deb"),
                 vm.share().join("blkrepl-proxmox.deb"),
             )?;
-            site.machines.insert(name, vm);
+            lab.machines.insert(name, vm);
         }
         std::thread::scope(|scope| {
             let boots: Vec<_> =
-                site.machines.iter_mut().map(|(name, vm)| scope.spawn(|| start(name, vm))).collect();
+                lab.machines.iter_mut().map(|(name, vm)| scope.spawn(|| start(name, vm))).collect();
             boots.into_iter().try_for_each(|boot| boot.join().expect("a boot does not panic"))
         })?;
         // Debian's package does this, but not in the machines' image.
-        site.run_on_all(&["db1", "db2"], "pg_createcluster 15 main -- --no-sync")?;
-        site.run_on_all(&["db1", "db2"], &format!("vgcreate vg0 {}", site.vm("db1").device(0)))?;
-        site.run_on_all(&MACHINES, TIMING)?;
-        Ok(site)
+        lab.run_on_all(&["db1", "db2"], "pg_createcluster 15 main -- --no-sync")?;
+        lab.run_on_all(&["db1", "db2"], &format!("vgcreate vg0 {}", lab.vm("db1").device(0)))?;
+        lab.run_on_all(&MACHINES, TIMING)?;
+        Ok(lab)
     }
 
     pub(crate) fn step(&self, text: &str) {

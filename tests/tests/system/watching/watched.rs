@@ -20,7 +20,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const LOAD_LIMIT: Duration = Duration::from_secs(900);
 
 /// Runs `body` with n1, n2 and the witness n3, their HTTP addresses, and these volumes in sync and served by n1.
-pub(crate) fn with_site(
+pub(crate) fn with_watched(
     name: &str,
     volumes: &[(&str, u64)],
     body: impl FnOnce(&mut Cluster, &[String]) -> Result<()>,
