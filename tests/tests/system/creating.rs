@@ -1,11 +1,11 @@
 //! Commands that create volumes: cut short at any moment, repeated, and many at once.
 
 use std::process::Command;
-use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::depth;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
@@ -270,9 +270,11 @@ fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
             refused(&ask(fleet, "n1", line)?, &words)?;
         }
         refused(&ask(fleet, "n1", "mirror create far --volumes half")?, &words)?;
+        let target = &fleet.targets_of("half", &["n1"])[0];
+        let refusal = Link::connect(target, FAILOVER_LIMIT).err().context("a client got in")?;
         ensure!(
-            connect_any(&fleet.targets_of("half", &["n1"]), Duration::from_millis(300)).is_err(),
-            "a client got in"
+            refusal.to_string().contains(words[0]),
+            "the client has failed for another reason: {refusal}"
         );
         must(fleet, &format!("snapshot receive half --from {}", stream.display()))?;
         check_content(fleet, "half", 7)

@@ -3,19 +3,22 @@
 //! made good by `volume recreate`.
 
 use std::fs::{self, File, OpenOptions};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT, scratch_dir};
 use blkrepl_tests::disk::LoopDisk;
 use blkrepl_tests::mount::{self, SmallDisk};
+use blkrepl_tests::plan::NodePlan;
 use blkrepl_tests::proc::{Finished, refused, run_ok};
+use blkrepl_tests::proxy::{Condition, Proxy, Traffic};
 use blkrepl_tests::report::{measured, skipped};
 use blkrepl_tests::status::numbers_named;
 use blkrepl_tests::verify::connect_any;
-use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::wait::{wait_for, wait_until};
 use blkrepl_tests::{Cluster, ClusterOptions, files, scenario, with_cluster};
 
 const MIB: u64 = 1 << 20;
@@ -561,30 +564,82 @@ fn a_replica_without_space_goes_on_by_itself_when_there_is_some() {
     });
 }
 
-/// The pause between two commands seeks the moment at which the resync ends.
-#[test]
-fn a_replica_that_is_recreated_while_it_joins_does_not_fail() {
-    with_cluster("recreated_often", ClusterOptions::sized(MIB).long_lease(), |cluster| {
-        let primary = cluster.wait_primary(SYNC_LIMIT)?;
-        let node = cluster.secondary()?;
-        let mut pause = Duration::from_millis(100);
-        let mut joins = 0;
-        for round in 0..80 {
-            cluster.cli(&node, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
-            let begun = Instant::now();
-            let step = Duration::from_millis((40 / (round + 1)).max(2));
-            let events = cluster.volume_events(&primary)?;
-            let now = events.iter().filter(|event| event["kind"] == "resync_finished").count();
-            pause = if now > joins { pause.saturating_sub(step) } else { pause + step };
-            joins = now;
-            std::thread::sleep(pause.saturating_sub(begun.elapsed()));
+/// Puts a proxy on each way of control messages from or to n1, and one before each node's sessions.
+fn wire_around_n1(plans: &mut [NodePlan], proxies: &mut Vec<Proxy>) -> Result<()> {
+    let n1 = plans[0].id;
+    let ids = Vec::from_iter(plans.iter().map(|plan| plan.id));
+    for plan in plans {
+        let mut add = |traffic, to| -> Result<SocketAddr> {
+            let proxy = Proxy::start(&plan.name, traffic, (Ipv4Addr::LOCALHOST, 0).into(), to, 1)?;
+            Ok(proxies.push_mut(proxy).at())
+        };
+        for from in ids.iter().filter(|from| (**from == n1) != (plan.id == n1)) {
+            plan.control_at.insert(*from, add(Traffic::Control, plan.control_listen())?);
         }
-        let log = cluster.log(&node);
-        let failure = log.lines().find(|line| line.contains("this replica failed"));
-        ensure!(failure.is_none(), "{failure:?}");
-        cluster.wait_in_sync(SYNC_LIMIT)?;
-        cluster.compare_replicas()
-    });
+        plan.peer_at = Some(add(Traffic::Peer, plan.peer_listen())?);
+    }
+    Ok(())
+}
+
+/// The primary's proposal of the join is held back on its way to the majority, and arrives after the replica is new.
+#[test]
+fn a_replica_that_is_recreated_while_it_joins_does_not_fail() -> Result<()> {
+    let options = ClusterOptions { lease_ms: Some(30_000), neighbours: false, ..ClusterOptions::sized(MIB) };
+    let mut proxies = Vec::new();
+    let cluster = Cluster::prepare_wired(options.listed(), |plans| wire_around_n1(plans, &mut proxies))?;
+    let of = |traffic| proxies.iter().filter(move |proxy| proxy.traffic() == traffic);
+    let hold = |traffic| of(traffic).for_each(|proxy| proxy.set(Condition::black_hole()));
+    let release = |traffic| of(traffic).for_each(|proxy| proxy.heal(false));
+    let joins = |cluster: &Cluster, said: &str| {
+        cluster.log("n1").lines().filter(|line| line.contains(said) && line.contains("Join")).count()
+    };
+    let recreate =
+        |cluster: &Cluster| cluster.cli("n2", &["volume", "recreate", "vol0", "--discard-data"])?.ok();
+    scenario(
+        "recreated_joining",
+        || Ok(cluster),
+        |cluster| {
+            cluster.start_all()?;
+            cluster.cli("n1", &["log", "blkrepl_node::volumes=debug"])?.ok()?;
+            ensure!(cluster.wait_primary(SYNC_LIMIT)? == "n1");
+
+            hold(Traffic::Peer);
+            recreate(cluster)?;
+            let epoch = |node| anyhow::Ok(cluster.status_of(node)?.volume("vol0")?.epoch);
+            let newest = epoch("n2")?;
+            wait_until("n1 to know the epoch", SYNC_LIMIT, || epoch("n1").is_ok_and(|own| own >= newest))?;
+            let proposed = joins(cluster, "proposes a change");
+            let applied = joins(cluster, "Applied");
+            hold(Traffic::Control);
+            release(Traffic::Peer);
+            wait_until("the proposal", SYNC_LIMIT, || joins(cluster, "proposes a change") > proposed)?;
+            hold(Traffic::Peer);
+            wait_for("n2 and n3 to have a leader", FAILOVER_LIMIT, || recreate(cluster))?;
+            ensure!(
+                joins(cluster, "Applied") == applied && joins(cluster, "Refused") == 0,
+                "the join was decided before the replica was new"
+            );
+
+            release(Traffic::Control);
+            let newest = cluster.status_of("n2")?.volume("vol0")?.epoch;
+            wait_for("the end of the proposal", SYNC_LIMIT, || {
+                ensure!(cluster.status_of("n1")?.volume("vol0")?.epoch >= newest, "n1 lacks the epoch");
+                ensure!(
+                    joins(cluster, "has ended") == joins(cluster, "proposes a change"),
+                    "it is under way"
+                );
+                Ok(())
+            })?;
+            ensure!(joins(cluster, "Applied") == applied, "the empty replica has joined");
+            release(Traffic::Peer);
+            cluster.wait_in_sync(SYNC_LIMIT)?;
+            let log = cluster.log("n2");
+            let failure = log.lines().find(|line| line.contains("this replica failed"));
+            ensure!(failure.is_none(), "{failure:?}");
+            cluster.compare_replicas()
+        },
+    );
+    Ok(())
 }
 
 #[test]

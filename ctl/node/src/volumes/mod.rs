@@ -537,7 +537,9 @@ impl Volumes {
     }
 
     async fn propose(self: Arc<Self>, proposal: Proposal, handle: VolumeHandle) {
+        tracing::debug!(kind = ?proposal.kind, "proposes a change");
         let outcome = self.cluster.control.propose(proposal).await;
+        tracing::debug!(kind = ?proposal.kind, ?outcome, "a proposal has ended");
         let mut states = self.cluster.control.cluster_state();
         if outcome == ProposalOutcome::Applied {
             let beyond = |s: &Arc<ClusterState>| {
