@@ -1,8 +1,8 @@
 //! Backup plans, as `backup plan` takes and shows them.
 
 use blkrepl_cluster::plans::BackupPlan;
-pub use blkrepl_cluster::plans::{CHECK_INTERVAL_S, EVERY_S, PlanSettings};
-use blkrepl_cluster::{ClusterState, Retention};
+pub use blkrepl_cluster::plans::{CHECK_INTERVAL_S, EVERY_S, PlanSettings, backup_interval};
+use blkrepl_cluster::{ClusterState, Mistake, Retention};
 use serde::{Deserialize, Serialize};
 
 use crate::backups::is_suspended;
@@ -13,6 +13,9 @@ use crate::refusal::Refusal;
 use crate::size::bytes;
 use crate::table::table;
 use crate::time::{exact_span, parse_period, span};
+
+/// Most files in a chain of backups. The next backup after that is a full image.
+pub const CHAIN_MAX: usize = 64;
 
 /// What an operator asks of a plan. Exactly one of `service`, `volumes` and `labels` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,12 +88,15 @@ impl PlanSpec {
     ///
     /// # Errors
     /// Says what is wrong.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn check(&self) -> Result<(), Mistake> {
         let named = [self.service.is_some(), !self.volumes.is_empty(), !self.labels.is_empty()];
         if named.into_iter().filter(|is_named| *is_named).count() != 1 {
-            return Err(Refusal::invalid("a plan needs exactly one of `service`, `volumes` and `label`"));
+            return Err(Mistake::new(
+                &["service", "volumes"],
+                "a plan needs exactly one of `service`, `volumes` and `label`",
+            ));
         }
-        Ok(self.settings.check()?)
+        self.settings.check()
     }
 
     /// What the plan covers, such as "service db".
@@ -114,7 +120,7 @@ impl PlanSpec {
     pub fn upkeep(&self) -> String {
         let full = match self.settings.full_every() {
             Some(seconds) => format!("every {}", exact_span(seconds)),
-            None => "when a chain has 64 files".into(),
+            None => format!("when a chain has {CHAIN_MAX} files"),
         };
         let check = exact_span(self.settings.check_every_s.unwrap_or(CHECK_INTERVAL_S));
         let rate = match self.settings.rate {

@@ -1,6 +1,6 @@
 //! Why a request is refused or fails: a kind for programs, a text for people.
 
-use blkrepl_cluster::{Level, Refused};
+use blkrepl_cluster::{Level, Mistake, Refused};
 use blkrepl_core::replica::CommandError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -155,6 +155,12 @@ impl From<&Refused> for RefusalKind {
 impl From<Refused> for Refusal {
     fn from(reason: Refused) -> Self {
         RefusalKind::from(&reason).with(reason.to_string())
+    }
+}
+
+impl From<Mistake> for Refusal {
+    fn from(mistake: Mistake) -> Self {
+        RefusalKind::Invalid.with(mistake.why)
     }
 }
 

@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use anyhow::{Result, bail};
+use blkrepl_api::plans::CHAIN_MAX;
 use blkrepl_api::snapshots::{PointId, dated_name};
 
 use crate::check::adopt;
@@ -16,8 +17,6 @@ use crate::manifest::{Image, Manifest};
 use crate::sums::Sums;
 use crate::{Damage, judged};
 
-/// The most files in a chain.
-pub(crate) const CHAIN_MAX: usize = 64;
 /// The periods whose first backups rest on each other, in seconds.
 const PERIODS: [u64; 3] = [86_400, 3600, 600];
 /// A period counts only if it has at least so many backups.

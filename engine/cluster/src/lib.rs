@@ -52,7 +52,7 @@ pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, REJOIN, Req
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
-pub use refused::{Refused, User};
+pub use refused::{Mistake, Refused, User};
 pub use retention::Retention;
 pub use shared::Shared;
 pub use shared_map::SharedMap;

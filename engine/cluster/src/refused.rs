@@ -71,6 +71,29 @@ pub enum Refused {
     Sentence(String),
 }
 
+/// What is wrong with a description, such as that of a service, whatever the state is.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{why}")]
+pub struct Mistake {
+    /// The keys of a file that may hold the mistake, the likeliest first.
+    pub keys: &'static [&'static str],
+    /// The sentence for the operator.
+    pub why: String,
+}
+
+impl Mistake {
+    /// A mistake in one of `keys`.
+    pub fn new(keys: &'static [&'static str], why: impl ToString) -> Self {
+        Self { keys, why: why.to_string() }
+    }
+}
+
+impl From<Mistake> for Refused {
+    fn from(mistake: Mistake) -> Self {
+        Self::Invalid(mistake.why)
+    }
+}
+
 /// What uses a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -42,7 +42,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 pub use crate::database_id::DatabaseId;
 use crate::level::Level;
-use crate::refused::Refused;
+use crate::refused::{Mistake, Refused};
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
 use backups::BackupRecord;
@@ -652,35 +652,36 @@ impl ClusterState {
 
 /// Checks that a replica can work with these settings. Values out of range would stall the replicas or overflow their
 /// arithmetic, on every node at once.
-pub(super) fn check_settings(s: &VolumeSettings) -> Result<(), Refused> {
+///
+/// # Errors
+/// Names the setting that is out of range.
+pub fn check_settings(s: &VolumeSettings) -> Result<(), Mistake> {
     let times = [
-        ("peer_timeout", s.peer_timeout, PEER_TIMEOUT_MIN),
-        ("disk_timeout", s.disk_timeout, DISK_TIMEOUT_MIN),
-        ("resync_latency_budget", s.resync_latency_budget, RESYNC_LATENCY_MIN),
+        (&["peer_timeout"], "peer_timeout", s.peer_timeout, PEER_TIMEOUT_MIN),
+        (&["disk_timeout"], "disk_timeout", s.disk_timeout, DISK_TIMEOUT_MIN),
+        (&["resync_latency"], "resync_latency_budget", s.resync_latency_budget, RESYNC_LATENCY_MIN),
     ];
-    for (what, given, min) in times {
+    for (keys, what, given, min) in times {
         if !(min..=TIMEOUT_MAX).contains(&given) {
-            return Err(Refused::Invalid(format!(
-                "{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}"
-            )));
+            return Err(Mistake::new(
+                keys,
+                format!("{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}"),
+            ));
         }
     }
     if s.intent_regions_max == 0 {
-        return Err(Refused::Invalid(
-            "intent_regions_max 0 leaves no region to write to; at least 1 is needed".into(),
-        ));
+        let why = "intent_regions_max 0 leaves no region to write to; at least 1 is needed";
+        return Err(Mistake::new(&["intent_regions"], why));
     }
-    if s.resync_window_bytes > RESYNC_WINDOW_MAX {
-        return Err(Refused::Invalid(format!(
-            "resync_window_bytes {} are more than {RESYNC_WINDOW_MAX}",
-            s.resync_window_bytes
-        )));
+    let window = s.resync_window_bytes;
+    if window > RESYNC_WINDOW_MAX {
+        let why = format!("resync_window_bytes {window} are more than {RESYNC_WINDOW_MAX}");
+        return Err(Mistake::new(&["resync_window"], why));
     }
-    if s.resync_window_bytes < BLOCK_SIZE_DEFAULT {
-        return Err(Refused::Invalid(format!(
-            "resync_window_bytes {} holds no block; at least {BLOCK_SIZE_DEFAULT} are needed",
-            s.resync_window_bytes
-        )));
+    if window < BLOCK_SIZE_DEFAULT {
+        let why =
+            format!("resync_window_bytes {window} holds no block; at least {BLOCK_SIZE_DEFAULT} are needed");
+        return Err(Mistake::new(&["resync_window"], why));
     }
     Ok(())
 }

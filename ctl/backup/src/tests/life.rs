@@ -1,11 +1,11 @@
 //! Schedules, retentions and volumes of one name, without damage.
 
+use blkrepl_api::plans::CHAIN_MAX;
 use std::time::Instant;
 
 use blkrepl_testkit::report::measured;
 
 use super::*;
-use crate::base::CHAIN_MAX;
 
 /// The length and the time of each file, by which rsync tells what to send.
 fn stamps(rig: &Rig) -> BTreeMap<String, (u64, std::time::SystemTime)> {

@@ -3,9 +3,10 @@
 
 use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::service::{self, ServiceOp};
+use blkrepl_cluster::state::check_settings;
 use blkrepl_cluster::{
-    Applied, ClusterOp, ClusterState, Command, DatabaseId, Level, NodeAddrs, NodeKind, NodeRecord, Refused,
-    RequestId, apply,
+    Applied, ClusterOp, ClusterState, Command, DatabaseId, Level, Mistake, NodeAddrs, NodeKind, NodeRecord,
+    Refused, RequestId, apply,
 };
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, ClusterId, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId,
@@ -18,6 +19,7 @@ use crate::commands::cluster_file::present::Present;
 /// The node that asks for every change, and holds every volume.
 const HOLDER: Member = Member { node: NodeId(1), incarnation: Incarnation { boot: 1, nonce: 1 } };
 
+#[derive(Clone)]
 pub(super) struct Model(ClusterState);
 
 impl Model {
@@ -47,18 +49,21 @@ impl Model {
     }
 
     /// Fails if the cluster would refuse this volume's settings, or has no room for another volume.
-    pub(super) fn add_volume(&mut self, name: &str, volume: &Volume) -> Result<(), Refused> {
+    pub(super) fn add_volume(&mut self, name: &str, volume: &Volume) -> Result<(), Mistake> {
+        let settings = volume.settings.as_change().of(VolumeSettings::default());
+        check_settings(&settings)?;
         let geometry = Geometry::new(volume.size, BLOCK_SIZE_DEFAULT, REGION_SIZE_DEFAULT);
         self.commit(ClusterOp::CreateVolume {
             id: VolumeId(u128::from(self.0.applied.0) + 1),
             name: name.into(),
-            geometry: geometry.map_err(|why| Refused::Invalid(why.to_string()))?,
-            settings: volume.settings.as_change().of(VolumeSettings::default()),
+            geometry: geometry.map_err(|why| Mistake::new(&["size"], why))?,
+            settings,
             replicas: vec![HOLDER.node],
             first: HOLDER,
             lineage: LineageId(1),
             home: None,
         })
+        .map_err(|why| Mistake::new(&[], why))
     }
 
     /// Fails if the cluster would refuse this pool. Does nothing for an unknown node.

@@ -44,7 +44,7 @@ fn completed(draft: &mut Draft<'_>, mut new: Settings, mut old: Settings) -> Opt
         }
     }
     if let Err(why) = new.validate() {
-        draft.places.wrong_in(&["notify"], why);
+        draft.places.wrong_in(&["notify"], &why);
     }
     if !lacking.is_empty() {
         draft.plan.report.notes.push(format!(

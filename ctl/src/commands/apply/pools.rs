@@ -55,7 +55,7 @@ fn limit(draft: &mut Draft<'_>) {
         draft.target.pool_limits.extend((!new.is_default()).then(|| (pool.clone(), new)));
         if new != old {
             if draft.present.status.feature_level < Level::SPECS.into() {
-                draft.places.wrong_in(&["pool", &pool], "limits work only once all nodes run this release");
+                draft.places.wrong(&["pool", &pool], "limits work only once all nodes run this release");
             }
             let overbook_percent = Some(new.overbook_percent);
             let warn_percent = Some(new.warn_percent);
@@ -88,7 +88,7 @@ pub(super) fn check_booking(draft: &mut Draft<'_>) {
                 let after = bytes(after);
                 let most = bytes(most);
                 let why = format!("its volumes on {name} would add up to {after}, and its limit is {most}");
-                draft.places.wrong_in(&["pool", pool], why);
+                draft.places.wrong(&["pool", pool], why);
             }
         }
     }

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_api::services::{ServiceAction, ServiceView};
 use blkrepl_api::{Refusal, request};
 use blkrepl_cluster::service::{ServiceOp, ServiceSpec};
-use blkrepl_cluster::{Level, Refused};
+use blkrepl_cluster::{Level, Mistake, Refused};
 use blkrepl_raft::names::known_ips;
 
 use super::draft::Draft;
+use super::model::Model;
 use super::report::Interruption;
 use super::step::Step;
 use crate::commands::cluster_file::Service;
@@ -167,7 +168,9 @@ fn describe(draft: &mut Draft<'_>, now: &Services, target: &Services) {
         let open: Vec<String> = names.into_iter().filter(|name| have.get(name) != want.get(name)).collect();
         let refusals: Vec<_> = open
             .iter()
-            .filter_map(|name| Some((name, turn(draft, &mut have, name, want.get(name).cloned()).err()?)))
+            .filter_map(|name| {
+                Some((name, try_change(draft, &mut have, name, want.get(name).cloned()).err()?))
+            })
             .collect();
         if refusals.len() < open.len() {
             continue;
@@ -180,25 +183,54 @@ fn describe(draft: &mut Draft<'_>, now: &Services, target: &Services) {
             };
             let alone = ServiceSpec { with: Vec::new(), ..whole };
             !parted.contains(name)
-                && turn(draft, &mut have, name, Some(alone)).is_ok()
+                && try_change(draft, &mut have, name, Some(alone)).is_ok()
                 && parted.insert(name.clone())
         });
         if !is_parted {
-            return refusals
-                .into_iter()
-                .for_each(|(name, why)| draft.places.wrong_in(&["service", name], why));
+            for (name, why) in refusals {
+                let keys = want.get(name).map(|spec| blamed_keys(&draft.model, &have, name, spec, &why));
+                draft.places.wrong_in(&["service", name], &Mistake::new(keys.unwrap_or_default(), why));
+            }
+            return;
         }
     }
 }
 
-/// Gives a service the description `spec`, or deletes it, if the model accepts that.
-fn turn(
-    draft: &mut Draft<'_>,
-    have: &mut BTreeMap<String, ServiceSpec>,
+/// The keys of the first part of `spec` without which the model no longer answers with `refusal`.
+fn blamed_keys(
+    model: &Model,
+    have: &BTreeMap<String, ServiceSpec>,
+    name: &str,
+    spec: &ServiceSpec,
+    refusal: &Refused,
+) -> &'static [&'static str] {
+    let whole = || spec.clone();
+    // The volumes come last, because many other keys need them.
+    let reduced: [(&[&str], ServiceSpec); 7] = [
+        (&["after"], ServiceSpec { after: Vec::new(), ..whole() }),
+        (&["with"], ServiceSpec { with: Vec::new(), ..whole() }),
+        (&["nodes"], ServiceSpec { nodes: Vec::new(), ..whole() }),
+        (&["start"], ServiceSpec { start: Vec::new(), ..whole() }),
+        (&["address", "addresses"], ServiceSpec { addresses: Vec::new(), interface: None, ..whole() }),
+        (&["domain"], ServiceSpec { domain: None, migrate: None, ..whole() }),
+        (&["volume", "volumes"], ServiceSpec { volumes: Vec::new(), ..whole() }),
+    ];
+    for (keys, reduced) in reduced {
+        let (op, _) = change_to(have, name, Some(reduced));
+        if model.clone().change(op).as_ref() != Err(refusal) {
+            return keys;
+        }
+    }
+    &[]
+}
+
+/// The operation and the request that give a service the description `spec`, or delete the service.
+fn change_to(
+    have: &BTreeMap<String, ServiceSpec>,
     name: &str,
     spec: Option<ServiceSpec>,
-) -> Result<(), Refused> {
-    let (op, asked) = match spec.clone().map(Box::new) {
+) -> (ServiceOp, ServiceAction) {
+    match spec.map(Box::new) {
         None => (ServiceOp::Delete { name: name.into() }, ServiceAction::Delete),
         Some(spec) if have.contains_key(name) => {
             (ServiceOp::Update { name: name.into(), spec: spec.clone() }, ServiceAction::Update(spec))
@@ -207,7 +239,17 @@ fn turn(
             ServiceOp::Create { name: name.into(), spec: spec.clone(), enabled: false },
             ServiceAction::Create { spec, stopped: true },
         ),
-    };
+    }
+}
+
+/// Gives a service the description `spec`, or deletes it, if the model accepts that.
+fn try_change(
+    draft: &mut Draft<'_>,
+    have: &mut BTreeMap<String, ServiceSpec>,
+    name: &str,
+    spec: Option<ServiceSpec>,
+) -> Result<(), Refused> {
+    let (op, asked) = change_to(have, name, spec.clone());
     draft.model.change(op)?;
     draft.step(action(name.into(), asked));
     have.remove(name);

@@ -316,6 +316,7 @@ fn what_the_cluster_would_refuse_is_refused_beforehand() {
         ("[service.a]\nstart = 'a'\nafter = 'a'", "line 3, key service.a.after"),
         ("[service.a]\nstart = 'a'\nwith = 'x'", "line 3, key service.a.with"),
         ("[service.a]\naddress = '10.0.0.4/8'", "the address of n4"),
+        ("[volume.db]\nsize = '2G'\nresync_latency = '0ms'", "line 3, key volume.db.resync_latency"),
         ("[accept]\none_copy = 'x'", "line 2, key accept.one_copy: the file has no [volume.x]"),
         ("[client.n1]", "like a node"),
         ("[client.a]\nvolumes = 'x'", "line 2, key client.a.volumes"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
 use blkrepl_api::size::exact_size;
 use blkrepl_api::{NodeKind, NodePath, VolumeSpec, labels, word};
-use blkrepl_cluster::Level;
+use blkrepl_cluster::{Level, Mistake};
 use blkrepl_core::types::REPLICAS_MAX;
 
 use super::draft::Draft;
@@ -22,7 +22,7 @@ pub(super) fn create(draft: &mut Draft<'_>) {
     let old = now.iter().map(|(name, old)| (name, wanted.get(name).unwrap_or(old)));
     for (name, volume) in old.chain(new()) {
         if let Err(why) = draft.model.add_volume(name, volume) {
-            draft.places.wrong_in(&["volume", name], why);
+            draft.places.wrong_in(&["volume", name], &why);
         }
     }
     for (name, volume) in wanted {
@@ -37,7 +37,7 @@ pub(super) fn create(draft: &mut Draft<'_>) {
         let uses_pools = volume.copies.is_some() || !volume.storage.is_empty();
         if uses_pools && level < u32::from(Level::HEALTH) {
             let why = "`copies` and `storage` work only once all nodes run this release";
-            draft.places.wrong_in(&["volume", name], why);
+            draft.places.wrong_in(&["volume", name], &Mistake::new(&["copies", "storage"], why));
         }
         if volume.checksums == Some(true) && level < u32::from(Level::CHECKSUMS) {
             draft

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
-use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, PlanSettings, parse_keep};
+use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, backup_interval, parse_keep};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
@@ -81,12 +81,8 @@ impl TakeArgs {
 
     /// A plan refuses such a period. Here it is only a warning, so that a timer that has it goes on making backups.
     fn warn_of_minutes(&self) {
-        let like = PlanSettings {
-            every_s: self.every,
-            keep: self.keep.clone().flatten(),
-            ..PlanSettings::default()
-        };
-        if let Some(Err(why)) = self.full_every.map(|cycle| cycle.check("--full-every", like.interval())) {
+        let interval = backup_interval(self.every, self.keep.as_ref().and_then(Option::as_ref));
+        if let Some(Err(why)) = self.full_every.map(|cycle| cycle.check("--full-every", interval)) {
             console::err(format_args!("blkrepl: {why}"));
         }
     }

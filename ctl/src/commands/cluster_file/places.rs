@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use blkrepl_api::Refusal;
+use blkrepl_cluster::Mistake;
 use blkrepl_host::config::text::advice;
 use toml::de::DeTable;
 
@@ -57,18 +58,11 @@ impl Places {
         self.mistakes.insert((offset.unwrap_or(0), path.join("."), why.to_string()));
     }
 
-    /// Records a mistake in `table`, at the key that `why` begins with or quotes, if there is one.
-    pub(crate) fn wrong_in(&mut self, table: &[&str], why: impl Display) {
-        let why = why.to_string();
-        let reason = why.split(';').next().unwrap_or_default();
-        let below =
-            self.offsets.keys().filter_map(|path| path.split_last().filter(|(_, above)| *above == table));
-        let named = below.filter_map(|(key, _)| {
-            let quoted = || reason.find(&format!("`{key}`")).or_else(|| reason.find(&format!("`{key}.")));
-            Some((reason.starts_with(key.as_str()).then_some(0).or_else(quoted)?, key.clone()))
-        });
-        let key = named.min().map(|(_, key)| key);
-        self.wrong(&[table, key.as_deref().as_slice()].concat(), why);
+    /// Records a mistake in `table`, at the first of its keys that the file has.
+    pub(crate) fn wrong_in(&mut self, table: &[&str], mistake: &Mistake) {
+        let mut paths = mistake.keys.iter().map(|key| [table, &[key]].concat());
+        let path = paths.find(|path| self.has(path));
+        self.wrong(path.as_deref().unwrap_or(table), mistake);
     }
 
     /// Records an error of the TOML parser, which it found while it read `table`.

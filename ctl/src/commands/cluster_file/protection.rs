@@ -42,7 +42,10 @@ pub(crate) fn plan_keys(PlanSpec { service, volumes, labels, settings }: &PlanSp
     ]
 }
 
-pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Result<()> {
+/// The periods of a plan as they are written, by key. Only the whole plan shows whether their unit makes sense.
+type Cycles = Vec<(&'static str, Cycle)>;
+
+pub(super) fn set_of_plan((plan, cycles): &mut (PlanSpec, Cycles), key: &str, value: &Value) -> Result<()> {
     let settings = &mut plan.settings;
     let text = text(value);
     match key {
@@ -59,8 +62,16 @@ pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Resu
         "every" => settings.every_s = Some(parse_period(&text)?),
         "at" => settings.at_s = parse_time_of_day(&text)?,
         "keep" => settings.keep = plans::parse_keep(&names(value).map_or(text, |rules| rules.join(",")))?,
-        "full_every" => settings.full_every_s = Cycle::parse_or_off(&text)?.unless_off(),
-        "check_every" => settings.check_every_s = Some(Cycle::parse(&text)?.seconds()),
+        "full_every" => {
+            let cycle = Cycle::parse_or_off(&text)?;
+            settings.full_every_s = cycle.unless_off();
+            cycles.push(("full_every", cycle));
+        }
+        "check_every" => {
+            let cycle = Cycle::parse(&text)?;
+            settings.check_every_s = Some(cycle.seconds());
+            cycles.push(("check_every", cycle));
+        }
         "rate" => settings.rate = parse_rate(&text)?,
         "freeze" => settings.freeze = parse_switch(&text)?,
         "no_compress" => settings.no_compress = parse_switch(&text)?,

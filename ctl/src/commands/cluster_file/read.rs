@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{self, Labels};
-use blkrepl_api::plans::{Cycle, PlanSpec};
+use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::{parse_grants, parse_role};
 use blkrepl_api::size::parse_volume_size;
@@ -263,10 +263,13 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
     }
     let has = |key: &str| part.get_ref().get(key).is_some();
     if has("copies") && has("replicas") {
-        places.wrong_in(path, "`copies` takes the place of `replicas`; leave one of them out");
+        places.wrong(
+            &[path, &["copies"]].concat(),
+            "`copies` takes the place of `replicas`; leave one of them out",
+        );
     }
     if has("storage") && !has("replicas") {
-        places.wrong_in(path, "`storage` needs `replicas`");
+        places.wrong(&[path, &["storage"]].concat(), "`storage` needs `replicas`");
     }
     by_keys(places, path, part, |volume: &mut Volume, key, value| {
         match key {
@@ -334,7 +337,10 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
         places.wrong(path, "add `keep`, such as keep = \"24x1h,7x1d\"");
     }
     if part.get_ref().get("service").is_some() && part.get_ref().get("with").is_some() {
-        places.wrong_in(path, "`service` takes the place of `with`; leave one of them out");
+        places.wrong(
+            &[path, &["service"]].concat(),
+            "`service` takes the place of `with`; leave one of them out",
+        );
     }
     by_keys(places, path, part, |schedule: &mut Schedule, key, value| {
         match key {
@@ -352,10 +358,8 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
 }
 
 fn plan(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<PlanSpec> {
-    let written = |key| Some((key, Cycle::parse(part.get_ref().get(key)?.get_ref().as_str()?).ok()?));
-    let cycles = ["full_every", "check_every"].map(written);
-    let plan = by_keys(places, path, part, protection::set_of_plan)?;
-    for (key, cycle) in cycles.into_iter().flatten() {
+    let (plan, cycles) = by_keys(places, path, part, protection::set_of_plan)?;
+    for (key, cycle) in cycles {
         if let Err(why) = cycle.check(key, plan.settings.interval()) {
             places.wrong(&[path, &[key]].concat(), why);
         }

@@ -145,6 +145,10 @@ fn a_mistake_is_named_with_file_line_and_key_and_without_a_secret() {
         ("[service.a]\nstart = 'a'\nrestarts = 99", "line 3, key service.a.restarts: `restarts` is at most"),
         ("[service.a]\nstart = 'a'\ncheck.tries = 0", "line 3, key service.a.check: `check.tries`"),
         ("[notify]\nsmtp_password = 's3cret", "line 2, key smtp_password"),
+        (
+            "[backup.a]\nvolumes = 'a'\nto = '/b'\nevery = '1h'\ncheck_every = '2y'",
+            "line 5, key backup.a.check_every",
+        ),
         ("[notify]\nsmtp_pasword = 's3cret'", "line 2, key notify.smtp_pasword"),
         ("[notify]\nmail = 's3cret'", "line 2, key notify.mail: expected a sequence"),
         ("[volume.a]\nsize = \u{201c}1G\u{201d}", "quotation mark"),

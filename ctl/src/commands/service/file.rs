@@ -3,8 +3,9 @@
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use blkrepl_api::time::parse_time;
+use blkrepl_cluster::Mistake;
 use blkrepl_cluster::service::{
     HealthCheck, Probe, ServiceAddress, ServiceSpec, SnapshotHooks, Step, VolumeUse,
 };
@@ -147,13 +148,14 @@ pub(super) fn load(path: &Path) -> anyhow::Result<ServiceSpec> {
 /// # Errors
 /// What is wrong, and where.
 pub fn parse(bytes: &[u8]) -> anyhow::Result<ServiceSpec> {
-    checked(from_toml(&decode(bytes)?.replace("\r\n", "\n"))?)
+    Ok(checked(from_toml(&decode(bytes)?.replace("\r\n", "\n"))?)?)
 }
 
 /// The description that the keys of a file, or of a table in a cluster file, give.
-pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
+pub(crate) fn checked(raw: RawService) -> Result<ServiceSpec, Mistake> {
     if raw.volume.is_none() && (raw.mount.is_some() || raw.options.is_some()) {
-        bail!("`mount` and `options` need a `volume`; each of several `volumes` has its own");
+        let why = "`mount` and `options` need a `volume`; each of several `volumes` has its own";
+        return Err(Mistake::new(&["mount", "options"], why));
     }
     let first = raw.volume.map(|name| VolumeUse { name, mount: raw.mount, options: raw.options });
     let others = list(raw.volumes).into_iter().map(|volume| match volume {
@@ -163,7 +165,7 @@ pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
     let RawCheck { exec, tcp, http, unit, every, timeout, tries } = raw.check;
     let probes = [exec.map(Probe::Exec), tcp.map(Probe::Tcp), http.map(Probe::Http), unit.map(Probe::Unit)];
     if probes.iter().flatten().count() > 1 {
-        bail!("`check` takes one of exec, tcp, http and unit");
+        return Err(Mistake::new(&["check"], "`check` takes one of exec, tcp, http and unit"));
     }
     let default = ServiceSpec::default();
     let spec = ServiceSpec {

@@ -10,7 +10,7 @@ use super::backups::{Failure, place_of};
 use super::labels::Labels;
 use super::services::every_node::base_name;
 use super::{ClusterState, RATE_MIN, VolumeRecord};
-use crate::refused::Refused;
+use crate::refused::Mistake;
 use crate::retention::Retention;
 use crate::shared::Shared;
 
@@ -94,11 +94,17 @@ impl Plans {
     }
 }
 
+/// Seconds from one backup to the next: `every_s`, or else the shortest period of `keep` up to a day.
+#[must_use]
+pub fn backup_interval(every_s: Option<u64>, keep: Option<&Retention>) -> u64 {
+    every_s.unwrap_or_else(|| keep.map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
+}
+
 impl PlanSettings {
     /// The seconds from one backup to the next. By default that is the shortest period that is kept, and at most a day.
     #[must_use]
     pub fn interval(&self) -> u64 {
-        self.every_s.unwrap_or_else(|| self.keep.as_ref().map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
+        backup_interval(self.every_s, self.keep.as_ref())
     }
 
     /// The age of the last full image at which a new one is written, unless that is off.
@@ -117,22 +123,32 @@ impl PlanSettings {
     ///
     /// # Errors
     /// Names the wrong setting.
-    pub fn check(&self) -> Result<(), Refused> {
+    pub fn check(&self) -> Result<(), Mistake> {
         let to = &self.to;
-        let mut times = [self.every_s, self.check_every_s].into_iter().flatten();
         let is_plain = to.starts_with('/') && *to == place_of(to) && to.split('/').all(|part| part != "..");
-        let why = if !is_plain || !(2..=TO_BYTES_MAX).contains(&to.len()) {
-            format!(
+        if !is_plain || !(2..=TO_BYTES_MAX).contains(&to.len()) {
+            let why = format!(
                 "`to` must be a whole path of at most {TO_BYTES_MAX} bytes without '..', such as /mnt/backup/db"
-            )
-        } else if !times.all(|time| EVERY_S.contains(&time)) || self.at_s >= DAY {
-            "`every` and `check_every` lie between 1s and 366d, and `at` within a day".into()
-        } else if (1..RATE_MIN).contains(&self.rate) {
-            format!("`rate` is {} bytes a second; add a unit, such as 50MB", self.rate)
-        } else {
-            return Ok(());
-        };
-        Err(Refused::Invalid(why))
+            );
+            return Err(Mistake::new(&["to"], why));
+        }
+        let is_out_of_range = |period: Option<u64>| period.is_some_and(|seconds| !EVERY_S.contains(&seconds));
+        let times = [
+            (&["every"], is_out_of_range(self.every_s)),
+            (&["check_every"], is_out_of_range(self.check_every_s)),
+            (&["at"], self.at_s >= DAY),
+        ];
+        if let Some((keys, _)) = times.into_iter().find(|(_, is_wrong)| *is_wrong) {
+            return Err(Mistake::new(
+                keys,
+                "`every` and `check_every` lie between 1s and 366d, and `at` within a day",
+            ));
+        }
+        if (1..RATE_MIN).contains(&self.rate) {
+            let why = format!("`rate` is {} bytes a second; add a unit, such as 50MB", self.rate);
+            return Err(Mistake::new(&["rate"], why));
+        }
+        Ok(())
     }
 }
 
@@ -157,8 +173,9 @@ impl ClusterState {
     #[must_use]
     pub fn planned_groups(&self, plan: &BackupPlan) -> BTreeMap<String, Vec<&VolumeRecord>> {
         let listed = plan.volumes.iter().filter_map(|id| self.volumes.get(id));
+        let labelled = (!plan.labels.is_empty()).then(|| self.volumes.values());
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for volume in listed.chain(self.volumes.values().take_while(|_| !plan.labels.is_empty())) {
+        for volume in listed.chain(labelled.into_iter().flatten()) {
             if let Some(place) = self.planned_place(plan, volume) {
                 groups.entry(place).or_default().push(volume);
             }

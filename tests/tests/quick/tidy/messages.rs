@@ -35,10 +35,6 @@ const OTHER_WORDS: [(&str, &str); 13] = [
     ("mirror ", "the labels of findings"),
 ];
 
-/// This file looks for a quoted key in a refusal. That only chooses the line that an error names, and any other wording
-/// gives the line of the table.
-const EXEMPT: &str = "ctl/src/commands/cluster_file/places.rs";
-
 /// The texts for which a line searches, as far as they are words of a sentence.
 fn searched_words(line: &str) -> Vec<&str> {
     let is_prose = |text: &&str| {
@@ -72,7 +68,7 @@ fn only_older_rs_searches_a_message() {
     for source in sources().iter().filter(|source| source.is_rust() && !source.is_test_file()) {
         let name = source.name();
         let is_product = ["ctl/", "engine/", "nbd-server/"].iter().any(|folder| name.starts_with(folder));
-        if !is_product || name.ends_with("/older.rs") || name == EXEMPT || name.contains("/simulator/") {
+        if !is_product || name.ends_with("/older.rs") || name.contains("/simulator/") {
             continue;
         }
         for (number, line) in source.production() {

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::refused::Refused;
+use crate::refused::Mistake;
 
 /// Default for [`Settings::interval`], in seconds.
 pub const INTERVAL_DEFAULT: u32 = 60;
@@ -91,53 +91,69 @@ impl Settings {
     ///
     /// # Errors
     /// Names the first key that is wrong, and the values that it accepts. No secret is quoted.
-    pub fn validate(&self) -> Result<(), Refused> {
+    pub fn validate(&self) -> Result<(), Mistake> {
         if !codec::named_len(self).is_ok_and(|len| len <= SETTINGS_BYTES_MAX) {
-            return Err(Refused::Invalid(format!(
-                "the settings are larger than {SETTINGS_BYTES_MAX} bytes; shorten them"
-            )));
+            return Err(Mistake::new(
+                &[],
+                format!("the settings are larger than {SETTINGS_BYTES_MAX} bytes; shorten them"),
+            ));
         }
         if let Some(bad) = self.mail.iter().chain(&self.from).find(|address| !is_address(address)) {
-            return Err(Refused::Invalid(format!(
-                "{bad:?} is no mail address; write it as ops@example.org, without a name"
-            )));
+            return Err(Mistake::new(
+                if self.mail.contains(bad) { &["mail"] } else { &["from"] },
+                format!("{bad:?} is no mail address; write it as ops@example.org, without a name"),
+            ));
         }
         if self.interval.is_some_and(|seconds| !(1..=INTERVAL_MAX).contains(&seconds)) {
-            return Err(Refused::Invalid(format!("`interval` takes 1 to {INTERVAL_MAX} seconds")));
+            return Err(Mistake::new(&["interval"], format!("`interval` takes 1 to {INTERVAL_MAX} seconds")));
         }
         let is_line = |text: &str| !text.is_empty() && !text.contains(char::is_control);
         let is_command = |text: &str| !text.trim().is_empty() && !text.contains('\0');
         let is_webhook = |url: &Secret| matches!(url_parts(&url.0), Some(("http" | "https", _)));
         let is_server =
             |url: &str| matches!(url_parts(url), Some(("smtp" | "smtps", _))) && !url.contains('@');
-        let rules = [
-            (self.channels().next().is_some(), "name at least one of `mail`, `webhook` and `command`"),
-            (self.command.as_deref().is_none_or(is_command), "`command` takes a shell command"),
-            (self.webhook.as_ref().is_none_or(is_webhook), "`webhook` takes an http:// or https:// URL"),
+        let rules: &[(bool, &[&str], &str)] = &[
+            (self.channels().next().is_some(), &[], "name at least one of `mail`, `webhook` and `command`"),
+            (self.command.as_deref().is_none_or(is_command), &["command"], "`command` takes a shell command"),
+            (
+                self.webhook.as_ref().is_none_or(is_webhook),
+                &["webhook"],
+                "`webhook` takes an http:// or https:// URL",
+            ),
             (
                 self.smtp.as_deref().is_none_or(is_server),
+                &["smtp"],
                 "`smtp` takes smtp://HOST:PORT or smtps://HOST:PORT; a login goes into `smtp_user`",
             ),
             (
                 self.webhook_token.iter().chain(&self.smtp_password).all(|secret| is_line(&secret.0)),
+                &["webhook_token", "smtp_password"],
                 "`webhook_token` and `smtp_password` take one line",
             ),
             (
                 self.smtp_user.iter().all(|user| is_line(user) && !user.contains(':')),
+                &["smtp_user"],
                 "`smtp_user` takes a name without a colon",
             ),
-            (self.webhook_token.is_none() || self.webhook.is_some(), "`webhook_token` needs `webhook`"),
+            (
+                self.webhook_token.is_none() || self.webhook.is_some(),
+                &["webhook_token"],
+                "`webhook_token` needs `webhook`",
+            ),
             (
                 self.smtp.is_none() && self.from.is_none() || !self.mail.is_empty(),
+                &["smtp", "from"],
                 "`smtp` and `from` need `mail`",
             ),
-            (self.smtp_user.is_none() || self.smtp.is_some(), "`smtp_user` needs `smtp`"),
+            (self.smtp_user.is_none() || self.smtp.is_some(), &["smtp_user"], "`smtp_user` needs `smtp`"),
             (
                 self.smtp_user.is_some() == self.smtp_password.is_some(),
+                &["smtp_user", "smtp_password"],
                 "give both `smtp_user` and `smtp_password`",
             ),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err(Refused::Invalid((*why).into())))
+        let broken = rules.iter().find(|(holds, ..)| !holds);
+        broken.map_or(Ok(()), |(_, keys, why)| Err(Mistake::new(keys, why)))
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
 
-use crate::refused::Refused;
+use crate::refused::Mistake;
 
 /// The longest and the default timeout of a hook, in milliseconds. Both hooks must end while the command waits.
 const HOOK_TIMEOUT_MS_MAX: u64 = 30_000;
@@ -37,20 +37,21 @@ impl SnapshotHooks {
         *self == Self::default()
     }
 
-    pub(super) fn validate(&self) -> Result<(), Refused> {
+    pub(super) fn validate(&self) -> Result<(), Mistake> {
         if !(100..=HOOK_TIMEOUT_MS_MAX).contains(&self.timeout_ms) {
-            return Err(Refused::Invalid("`snapshot.timeout` must lie between 100ms and 30s".into()));
+            return Err(Mistake::new(&["snapshot"], "`snapshot.timeout` must lie between 100ms and 30s"));
         }
         if self.before.iter().chain(&self.after).any(|command| command.trim().is_empty()) {
-            return Err(Refused::Invalid("`snapshot.before` or `snapshot.after` has no command".into()));
+            return Err(Mistake::new(&["snapshot"], "`snapshot.before` or `snapshot.after` has no command"));
         }
         let is_odd = |at: &&Path| {
             !at.is_absolute() || at.parent().is_none() || at.components().any(|c| c == Component::ParentDir)
         };
         self.mounts.iter().map(Path::new).find(is_odd).map_or(Ok(()), |at| {
-            Err(Refused::Invalid(format!(
-                "`snapshot.mounts`: {at:?} is not a whole path below /, such as /srv/db"
-            )))
+            Err(Mistake::new(
+                &["snapshot"],
+                format!("`snapshot.mounts`: {at:?} is not a whole path below /, such as /srv/db"),
+            ))
         })
     }
 }

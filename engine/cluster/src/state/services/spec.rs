@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hooks::SnapshotHooks;
 use super::ocf::OcfAgent;
-use crate::refused::Refused;
+use crate::refused::{Mistake, Refused};
 use crate::state::TIMEOUT_MAX;
 use crate::{Level, Via, codec};
 
@@ -269,70 +269,40 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// The first thing that is wrong, and what is allowed.
-    pub fn validate(&self) -> Result<(), Refused> {
+    pub fn validate(&self) -> Result<(), Mistake> {
         if !codec::named_len(self).is_ok_and(|len| len <= SPEC_BYTES_MAX) {
-            return Err(Refused::Invalid(format!(
-                "the description has over {SPEC_BYTES_MAX} bytes; put long commands into scripts"
-            )));
+            let why =
+                format!("the description has over {SPEC_BYTES_MAX} bytes; put long commands into scripts");
+            return Err(Mistake::new(&[], why));
         }
-        let mounts = self.volumes.iter().any(|volume| volume.mount.is_some());
-        let stays = mounts || !self.addresses.is_empty() || !self.start.is_empty();
-        let is_single = !self.volumes.is_empty() || !self.addresses.is_empty() || self.domain.is_some();
-        let conflicts = [
-            (
-                self.every_node && is_single,
-                "a `volume`, `address` or `domain` is on one node at a time; leave it out, or `every_node`",
-            ),
-            (
-                self.every_node && !self.with.is_empty(),
-                "a service on every node does not move with others; leave out `with`, or `every_node`",
-            ),
-            (self.every_node && self.start.is_empty(), "`every_node` needs a `start`"),
-            (
-                !stays && self.volumes.is_empty() && self.domain.is_none(),
-                "name a `volume`, `address`, `domain` or `start`",
-            ),
-            (mounts && !self.map, "`mount` needs a device; leave `map = false` out"),
-            (!self.via.is_nbd() && !self.map, "`via` needs a device; leave `map = false` out"),
-            (self.socket_owner.is_some() && self.map, "`socket_owner` needs `map = false`"),
-            (self.interface.is_some() && self.addresses.is_empty(), "`interface` needs an `address`"),
-            (self.migrate.is_some() && self.domain.is_none(), "`migrate` needs a `domain`"),
-            (
-                self.migrate.is_some() && (stays || !self.stop.is_empty() || !self.with.is_empty()),
-                "only the domain migrates; leave out `migrate`, or `mount`, `address`, `start`, `stop` and `with`",
-            ),
-            // A migration needs a volume. If the target's run has already ended, only the missing disk keeps the guest
-            // from starting on that node.
-            (self.migrate.is_some() && self.volumes.is_empty(), "`migrate` needs a `volume`"),
-            (!self.snapshot.is_unused() && self.volumes.is_empty(), "`snapshot` needs a `volume`"),
-            (self.check.tries == 0, "`check.tries` is at least 1"),
-        ];
-        if let Some((_, why)) = conflicts.iter().find(|(holds, _)| *holds) {
-            return Err(Refused::Invalid((*why).into()));
-        }
+        self.check_conflicts()?;
         if self.restarts > RESTARTS_MAX {
-            return Err(Refused::Invalid(format!("`restarts` is at most {RESTARTS_MAX}")));
+            return Err(Mistake::new(&["restarts"], format!("`restarts` is at most {RESTARTS_MAX}")));
         }
         let times = [
-            ("check.every", self.check.every_ms),
-            ("check.timeout", self.check.timeout_ms),
-            ("start_timeout", self.start_timeout_ms),
-            ("stop_timeout", self.stop_timeout_ms),
+            (&["check"], "check.every", self.check.every_ms),
+            (&["check"], "check.timeout", self.check.timeout_ms),
+            (&["start_timeout"], "start_timeout", self.start_timeout_ms),
+            (&["stop_timeout"], "stop_timeout", self.stop_timeout_ms),
         ];
-        let allowed = TIME_MIN_MS..=TIMEOUT_MAX.as_secs() * 1000;
-        if let Some((key, _)) = times.iter().find(|(_, ms)| !allowed.contains(ms)) {
-            return Err(Refused::Invalid(format!("`{key}` must lie between {TIME_MIN_MS}ms and 24h")));
+        for (keys, name, ms) in times {
+            if !(TIME_MIN_MS..=TIMEOUT_MAX.as_secs() * 1000).contains(&ms) {
+                return Err(Mistake::new(keys, format!("`{name}` must lie between {TIME_MIN_MS}ms and 24h")));
+            }
         }
-        let names =
-            [("domain", &self.domain), ("interface", &self.interface), ("socket_owner", &self.socket_owner)];
-        for (key, name) in names {
+        let names = [
+            (&["domain"], &self.domain),
+            (&["interface"], &self.interface),
+            (&["socket_owner"], &self.socket_owner),
+        ];
+        for (keys @ [key], name) in names {
             let is_odd = |name: &&String| {
                 name.is_empty()
                     || name.starts_with('-')
                     || name.contains(|c: char| c == '/' || c.is_control())
             };
             if let Some(name) = name.as_ref().filter(is_odd) {
-                return Err(Refused::Invalid(format!("`{key}`: {name:?} is no name")));
+                return Err(Mistake::new(keys, format!("`{key}`: {name:?} is no name")));
             }
         }
         self.volumes.iter().try_for_each(VolumeUse::validate)?;
@@ -340,7 +310,61 @@ impl ServiceSpec {
         self.check.probe.iter().try_for_each(Probe::validate)?;
         let mut seen = BTreeSet::new();
         let twice = self.resources().find(|resource| !seen.insert(resource.clone()));
-        twice.map_or(Ok(()), |resource| Err(Refused::Invalid(format!("{resource} is named twice"))))
+        twice.map_or(Ok(()), |resource| Err(Mistake::new(&[], format!("{resource} is named twice"))))
+    }
+
+    /// Refuses a key that excludes another key, or that lacks the key which it needs.
+    fn check_conflicts(&self) -> Result<(), Mistake> {
+        let mounts = self.volumes.iter().any(|volume| volume.mount.is_some());
+        let stays = mounts || !self.addresses.is_empty() || !self.start.is_empty();
+        let is_single = !self.volumes.is_empty() || !self.addresses.is_empty() || self.domain.is_some();
+        let conflicts: &[(bool, &[&str], &str)] = &[
+            (
+                self.every_node && is_single,
+                &["volume", "volumes", "address", "addresses", "domain"],
+                "a `volume`, `address` or `domain` is on one node at a time; leave it out, or `every_node`",
+            ),
+            (
+                self.every_node && !self.with.is_empty(),
+                &["with"],
+                "a service on every node does not move with others; leave out `with`, or `every_node`",
+            ),
+            (self.every_node && self.start.is_empty(), &["every_node"], "`every_node` needs a `start`"),
+            (
+                !stays && self.volumes.is_empty() && self.domain.is_none(),
+                &[],
+                "name a `volume`, `address`, `domain` or `start`",
+            ),
+            (mounts && !self.map, &["mount", "map"], "`mount` needs a device; leave `map = false` out"),
+            (!self.via.is_nbd() && !self.map, &["via"], "`via` needs a device; leave `map = false` out"),
+            (
+                self.socket_owner.is_some() && self.map,
+                &["socket_owner"],
+                "`socket_owner` needs `map = false`",
+            ),
+            (
+                self.interface.is_some() && self.addresses.is_empty(),
+                &["interface"],
+                "`interface` needs an `address`",
+            ),
+            (self.migrate.is_some() && self.domain.is_none(), &["migrate"], "`migrate` needs a `domain`"),
+            (
+                self.migrate.is_some() && (stays || !self.stop.is_empty() || !self.with.is_empty()),
+                &["migrate"],
+                "only the domain migrates; leave out `migrate`, or `mount`, `address`, `start`, `stop` and `with`",
+            ),
+            // A migration needs a volume. If the target's run has already ended, only the missing disk keeps the guest
+            // from starting on that node.
+            (self.migrate.is_some() && self.volumes.is_empty(), &["migrate"], "`migrate` needs a `volume`"),
+            (
+                !self.snapshot.is_unused() && self.volumes.is_empty(),
+                &["snapshot"],
+                "`snapshot` needs a `volume`",
+            ),
+            (self.check.tries == 0, &["check"], "`check.tries` is at least 1"),
+        ];
+        let conflict = conflicts.iter().find(|(holds, ..)| *holds);
+        conflict.map_or(Ok(()), |(_, keys, why)| Err(Mistake::new(keys, why)))
     }
 
     /// True if the description has a part that nodes below [`Level::HEALTH`] do not know.
@@ -381,39 +405,33 @@ impl ServiceSpec {
 }
 
 impl VolumeUse {
-    fn validate(&self) -> Result<(), Refused> {
+    fn validate(&self) -> Result<(), Mistake> {
         let Some(at) = self.mount.as_deref().map(Path::new) else {
-            return self
-                .options
-                .as_ref()
-                .map_or(Ok(()), |_| Err(Refused::Invalid("`options` needs a `mount`".into())));
+            let lacks_mount = |_| Err(Mistake::new(&["options", "volumes"], "`options` needs a `mount`"));
+            return self.options.as_ref().map_or(Ok(()), lacks_mount);
         };
         if !at.is_absolute() || at.parent().is_none() || at.components().any(|c| c == Component::ParentDir) {
-            return Err(Refused::Invalid(format!(
-                "`mount`: {at:?} is not a whole path below /, such as /srv/db"
-            )));
+            let why = format!("`mount`: {at:?} is not a whole path below /, such as /srv/db");
+            return Err(Mistake::new(&["mount", "volumes"], why));
         }
         Ok(())
     }
 }
 
 impl Probe {
-    fn validate(&self) -> Result<(), Refused> {
+    fn validate(&self) -> Result<(), Mistake> {
         let has_port = |text: &str| {
             text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
-        match self {
-            Self::Exec(command) if command.trim().is_empty() => {
-                Err(Refused::Invalid("`check.exec` has no command".into()))
+        let why = match self {
+            Self::Exec(command) if command.trim().is_empty() => "`check.exec` has no command".into(),
+            Self::Tcp(at) if !has_port(at) => format!("`check.tcp`: {at:?} is not HOST:PORT"),
+            Self::Http(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
+                format!("`check.http`: {url:?} does not begin with http:// or https://")
             }
-            Self::Tcp(at) if !has_port(at) => {
-                Err(Refused::Invalid(format!("`check.tcp`: {at:?} is not HOST:PORT")))
-            }
-            Self::Http(url) if !url.starts_with("http://") && !url.starts_with("https://") => Err(
-                Refused::Invalid(format!("`check.http`: {url:?} does not begin with http:// or https://")),
-            ),
-            Self::Unit(unit) => unit_name(unit).map(drop),
-            _ => Ok(()),
-        }
+            Self::Unit(unit) if let Err(why) = unit_name(unit) => why.to_string(),
+            _ => return Ok(()),
+        };
+        Err(Mistake::new(&["check"], why))
     }
 }
