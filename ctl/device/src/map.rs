@@ -131,7 +131,10 @@ fn existing(args: &MapArgs) -> Result<Option<Mapped>> {
     let find = || device::all().map(|all| all.into_iter().find(|m| m.identity.volume == args.volume));
     let has_ended = |mapped: &Mapped| record::has_ended(Path::new(RUN_DIR), &mapped.identity);
     // The kernel lets go of an unused device a moment after `unmap`.
-    for _ in (0..4).take_while(|_| find().is_ok_and(|found| found.as_ref().is_some_and(has_ended))) {
+    for _ in 0..4 {
+        if !find().is_ok_and(|found| found.as_ref().is_some_and(has_ended)) {
+            break;
+        }
         std::thread::sleep(SEARCH_INTERVAL);
     }
     let Some(mapped) = find()? else { return Ok(None) };

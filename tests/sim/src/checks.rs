@@ -352,7 +352,7 @@ impl World {
         // A store that was given up may hold anything.
         let is_named =
             one.disk.store().zip(self.geometry().store()).is_some_and(|(own, named)| own.id == named.id);
-        let store = one.disk.store_differences(&two.disk).take_while(|_| is_named);
+        let store = is_named.then(|| one.disk.store_differences(&two.disk)).into_iter().flatten();
         // Nothing is written to new space before both of them know of it.
         for sector in (0..one.disk.sectors().min(two.disk.sectors())).chain(store) {
             let x = one.disk.seen(sector);

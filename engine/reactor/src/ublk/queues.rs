@@ -311,9 +311,12 @@ fn close_after_this_thread(files: Vec<OwnedFd>) {
     }
     let thread = Path::new("/proc/self/task").join(rustix::thread::gettid().as_raw_nonzero().to_string());
     let _closed_at_once = std::thread::Builder::new().spawn(move || {
-        (0..10_000)
-            .take_while(|_| thread.exists())
-            .for_each(|_| std::thread::sleep(Duration::from_millis(1)));
+        for _ in 0..10_000 {
+            if !thread.exists() {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
         drop(files);
     });
 }
