@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_cluster::lease::with_drift;
+use blkrepl_cluster::quote::quoting;
 use blkrepl_cluster::service::{Phase, Progress, Run, Service, ServiceOp, Services, lease_end};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{LogIndex, Nanos};
@@ -245,7 +246,7 @@ impl Agent {
             if let Some(why) = now.as_ref()
                 && now != self.no_watchdog
             {
-                let text = format!("this node takes no service: {why}");
+                let text = quoting("this node takes no service", why);
                 self.events.record(None, NewEvent::new(EventKind::ServiceFailed, text));
             }
             self.no_watchdog = now;
@@ -403,12 +404,12 @@ async fn fetch_primaries(
 fn event(name: &str, progress: &Progress) -> NewEvent {
     let (kind, what) = match progress {
         Progress::Prepared => (EventKind::ServiceMigration, "can migrate to this node".into()),
-        Progress::NotMigrated(_, why) => (EventKind::ServiceMigration, format!("stays here: {why}")),
+        Progress::NotMigrated(_, why) => (EventKind::ServiceMigration, quoting("stays here", why)),
         Progress::Migrated => (EventKind::ServiceMigration, "has migrated to another node".into()),
         Progress::Started => (EventKind::ServiceStarted, "runs here".into()),
-        Progress::Failed(why) => (EventKind::ServiceFailed, format!("has failed: {why}")),
+        Progress::Failed(why) => (EventKind::ServiceFailed, quoting("has failed", why)),
         Progress::Stopped | Progress::Unstarted => (EventKind::ServiceStopped, "has stopped".into()),
-        Progress::Aborted(why) => (EventKind::ServiceStopped, format!("was ended: {why}")),
+        Progress::Aborted(why) => (EventKind::ServiceStopped, quoting("was ended", why)),
     };
     let mut event = NewEvent::new(kind, format!("service {name} {what}"));
     event.data.insert("service".into(), name.into());

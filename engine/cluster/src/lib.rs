@@ -38,6 +38,7 @@ pub mod level;
 mod model;
 pub mod notify;
 pub mod older;
+pub mod quote;
 mod refused;
 mod retention;
 pub mod secrecy;

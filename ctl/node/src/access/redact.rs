@@ -3,6 +3,7 @@
 use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::services::{ServiceState, ServiceView};
 use blkrepl_cluster::older;
+use blkrepl_cluster::quote::{before_quote, quoting};
 use blkrepl_cluster::service::Author;
 
 use super::Rights;
@@ -10,7 +11,7 @@ use super::Rights;
 /// Replaces text that may quote a program's output.
 const WITHHELD: &str = "(only operators see why)";
 
-/// Events that quote a program after their first colon.
+/// Events that may [quote](quoting) a program.
 const QUOTING_EVENTS: [EventKind; 4] = [
     EventKind::NotifyFailed,
     EventKind::ServiceFailed,
@@ -45,9 +46,9 @@ pub fn clean_event(event: EventRecord) -> EventRecord {
 pub(crate) fn event_for(rights: Rights, mut event: EventRecord) -> EventRecord {
     if rights != Rights::Change
         && QUOTING_EVENTS.contains(&event.kind)
-        && let Some((what, _)) = event.text.split_once(": ")
+        && let Some(what) = before_quote(&event.text)
     {
-        event.text = format!("{what}: {WITHHELD}");
+        event.text = quoting(what, WITHHELD);
     }
     event
 }

@@ -18,6 +18,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::{Refusal, notify};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::notify::{Notice, NoticeOp, NotifyChannel};
+use blkrepl_cluster::quote::quoting;
 use blkrepl_host::task::{self, JoinSet};
 use blkrepl_raft::{SubmitError, boot_time};
 use tokio::sync::mpsc;
@@ -82,7 +83,7 @@ pub(crate) async fn deliver(
         let settings = &state.outbox.as_ref().ok_or_else(|| Refusal::failed(notify::OFF))?.settings;
         let what = format!("{} from {}", channel.word(), notifier.cluster.config.name);
         let result = send::send(&notifier.cluster.config, settings, channel, &message)
-            .map_err(|why| format!("{what}: {why}"));
+            .map_err(|why| quoting(&what, &why.to_string()));
         let event = match &result {
             Ok(()) => NewEvent::new(EventKind::Notified, format!("{what}: sent")),
             Err(why) => NewEvent::new(EventKind::NotifyFailed, why),

@@ -8,6 +8,7 @@ use super::{Entry, EntryKind};
 use crate::command::{ClusterOp, Command};
 use crate::level::Level;
 use crate::notify::{change_of_volume, store_dropped};
+use crate::quote::quoting;
 use crate::service::{Run, Service};
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
@@ -86,17 +87,19 @@ impl Before {
             add(Some(&volume.name), self.of_volume(state, volume));
         }
         let may_differ = !state.services.by_name.is_copy_of(&self.services);
-        for (name, service) in state.services.by_name.iter().take_while(|_| may_differ) {
-            add(Some(name), self.of_service(state, name, service));
+        if may_differ {
+            for (name, service) in state.services.by_name.iter() {
+                add(Some(name), self.of_service(state, name, service));
+            }
         }
         add(None, self.of_mirrors(state));
-        for name in self
-            .services
-            .keys()
-            .take_while(|_| may_differ)
-            .filter(|name| !state.services.by_name.contains_key(*name))
-        {
-            add(Some(name), vec![(EntryKind::ServiceChanged, None, format!("service {name} is deleted"))]);
+        if may_differ {
+            for name in self.services.keys().filter(|name| !state.services.by_name.contains_key(*name)) {
+                add(
+                    Some(name),
+                    vec![(EntryKind::ServiceChanged, None, format!("service {name} is deleted"))],
+                );
+            }
         }
         for volume in volumes.iter().filter_map(|(_, old, now)| if now.is_none() { *old } else { None }) {
             add(Some(&volume.name), vec![(EntryKind::Deleted, None, "is no longer in the cluster".into())]);
@@ -283,15 +286,10 @@ impl Before {
                     add(EntryKind::ServiceFailed, run.node, "is down", ", because that node was lost");
                 }
                 Some(past) if past.forced => {
-                    add(
-                        EntryKind::ServiceFailed,
-                        run.node,
-                        "was ended by force",
-                        &format!(": {}", past.reason),
-                    );
+                    add(EntryKind::ServiceFailed, run.node, "was ended by force", &quoting("", &past.reason));
                 }
                 Some(past) => {
-                    add(EntryKind::ServiceStopped, run.node, "has stopped", &format!(": {}", past.reason))
+                    add(EntryKind::ServiceStopped, run.node, "has stopped", &quoting("", &past.reason))
                 }
                 None => add(EntryKind::ServiceStopped, run.node, "has stopped", ""),
             }
@@ -304,7 +302,7 @@ impl Before {
             let count = before.failures.get(&run.node).map_or(0, |failures| failures.count);
             if let Some(failures) = now.failures.get(&run.node).filter(|failures| failures.count > count) {
                 let barred = if failures.barred { ", and is barred from that node" } else { "" };
-                let rest = format!("{barred}: {}", run.ending.as_deref().unwrap_or_default());
+                let rest = quoting(barred, run.ending.as_deref().unwrap_or_default());
                 add(EntryKind::ServiceFailed, run.node, "has failed", &rest);
             }
         }
