@@ -32,7 +32,7 @@ use crate::admin::dispatch::Dispatcher;
 use crate::admin::server::AdminServer;
 use crate::cluster::Cluster;
 use crate::events::{EventLog, NewEvent};
-use crate::exports::attachments::{self, Attachments};
+use crate::exports::attachments::{Attachments, sweep};
 use crate::exports::{NodeExports, client_host};
 use crate::listener::activation::{self, Passed};
 use crate::listener::bind::Binding;
@@ -181,7 +181,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     leaving.send_replace(true);
     if failure.is_none() {
         services::hand_over(cluster).await;
-        attachments::end_left(attachments).await;
+        sweep::end_left(attachments).await;
     }
     let stopped = volumes.stop().await;
     if let Some(nbd) = sockets.nbd {
@@ -301,8 +301,8 @@ fn start_tasks(
     tasks.spawn(balance::writer::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());
     tasks.spawn(Arc::clone(volumes).record_writes());
-    tasks.spawn(attachments::sweep(Arc::clone(attachments)));
-    tasks.spawn(attachments::note_pauses(Arc::clone(attachments)));
+    tasks.spawn(sweep::sweep(Arc::clone(attachments)));
+    tasks.spawn(sweep::note_pauses(Arc::clone(attachments)));
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));

@@ -15,7 +15,7 @@ use crate::cluster::calls::{self, Call, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
-use crate::exports::attachments::end_left_of;
+use crate::exports::attachments::sweep::end_left_of;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
