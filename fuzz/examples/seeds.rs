@@ -1,4 +1,4 @@
-//! Writes the seeds into `fuzz/corpus`: `cargo run --example seeds`. To be run
+//! Writes the seeds into `fuzz/corpus`: `cargo run -p blkrepl-fuzz --example seeds`. To be run
 //! when a format has changed, or a seed was added. It deletes nothing: old inputs stay good to fuzz with.
 
 use std::path::Path;

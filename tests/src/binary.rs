@@ -85,10 +85,20 @@ pub fn cargo(command: &str) -> Result<Command> {
     Ok(cargo)
 }
 
-fn own_profile() -> Result<String> {
+/// The directory of the profile that this very executable was built with, such as `target/gate`.
+///
+/// # Errors
+/// As [`target_dir`].
+pub fn profile_dir() -> Result<PathBuf> {
+    let target = target_dir()?;
     let exe = std::env::current_exe()?;
-    let dir = exe.strip_prefix(target_dir()?)?.iter().next().and_then(OsStr::to_str).context("no profile")?;
-    Ok(if dir == "debug" { "dev" } else { dir }.into())
+    Ok(target.join(exe.strip_prefix(&target)?.iter().next().context("no profile")?))
+}
+
+fn own_profile() -> Result<String> {
+    let dir = profile_dir()?;
+    let name = dir.file_name().and_then(OsStr::to_str).context("no profile")?;
+    Ok(if name == "debug" { "dev" } else { name }.into())
 }
 
 /// A command in the workspace's top directory that runs cargo, or is cargo.

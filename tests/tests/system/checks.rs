@@ -33,7 +33,7 @@ fn clippy() -> Result<()> {
     // `--all-targets` leaves out the tests that `cargo test` does.
     ["--all-targets", "--test=*"]
         .into_iter()
-        .try_for_each(|targets| build("clippy", &format!("{targets} -- -D warnings")))
+        .try_for_each(|targets| build("clippy", &format!("--workspace {targets} -- -D warnings")))
 }
 
 /// The replication core uses no clock, socket, file, thread or unordered map.
@@ -69,19 +69,23 @@ fn walls() -> Result<()> {
     Ok(())
 }
 
-/// `cargo run` selects the whole workspace. If that gives a dependency of the program another feature, `cargo run` and
-/// `cargo build -p blkrepl` each build the program anew.
+/// A plain `cargo build` builds the program and its crates, and nothing else. It also gives them the features of
+/// `cargo build -p blkrepl`, so that neither command builds the program again after the other.
 #[test]
-fn the_workspace_adds_no_feature_to_the_program() -> Result<()> {
+fn the_default_members_are_the_program() -> Result<()> {
     let built = |selection: &str| -> Result<BTreeSet<String>> {
         let words =
-            format!("tree --locked --edges normal,build --prefix none --format {{p}}:{{f}} {selection}");
-        Ok(cargo(&words)?.ok()?.stdout.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
+            format!("tree --locked --edges normal,build --prefix none --format {{p}}:{{f}}{selection}");
+        let tree = cargo(&words)?.ok()?.stdout;
+        Ok(tree
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| line.trim_end_matches(" (*)").to_owned())
+            .collect())
     };
-    let alone = built("-p blkrepl")?;
-    let together = built("--workspace")?;
-    let changed: Vec<_> = alone.difference(&together).collect();
-    ensure!(!alone.is_empty() && changed.is_empty(), "the workspace changes the features of {changed:?}");
+    let program = built(" -p blkrepl")?;
+    let differing = Vec::from_iter(built("")?.symmetric_difference(&program).cloned());
+    ensure!(!program.is_empty() && differing.is_empty(), "the two builds differ in {differing:?}");
     Ok(())
 }
 
@@ -102,13 +106,16 @@ fn deny() -> Result<()> {
 
 #[test]
 fn every_mutation_is_found() -> Result<()> {
-    build("run", &format!("--example mutants -- --first {}", depth::seed()))
+    // `cargo run` can select only one package, which would get other features and be built again.
+    build("build", "--workspace --example mutants")?;
+    let mut mutants = in_workspace(binary::profile_dir()?.join("examples/mutants"))?;
+    run(mutants.args(["--first", &depth::seed().to_string()]), LIMIT)?.ok().map(drop)
 }
 
 /// The bench `failover` judges a time, so nothing runs beside this.
 #[test]
 fn the_benches_run() -> Result<()> {
-    build("test", "--bench nbd --bench failover")
+    build("test", "--workspace --bench nbd --bench failover")
 }
 
 #[test]
@@ -119,7 +126,8 @@ fn no_request_takes_more_instructions_than_in_the_last_release() {
     with_released_program(Release::THIRD, "instructions", |released| {
         cargo("build --locked --profile dist -p blkrepl")?.ok()?;
         let mut step = binary::cargo("run")?;
-        step.args("--bin step -- --count --at-most 1.02 --against".split(' ')).arg(released);
+        step.args("-p blkrepl-benches --bin step -- --count --at-most 1.02 --against".split(' '))
+            .arg(released);
         step.env("BLKREPL_BIN", binary::target_dir()?.join("dist/blkrepl"));
         run(&mut step, LIMIT)?.ok()?.stdout.lines().for_each(|line| measured("instructions", line));
         Ok(())

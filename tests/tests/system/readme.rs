@@ -69,8 +69,8 @@ fn readme() -> Result<Vec<String>> {
 /// What a command needs to be run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Builds the profile `release`.
-    Release,
+    /// Builds the program.
+    Build,
     /// Builds the profile `dist`, and makes the package.
     Package,
     /// Installs the package: only in a machine, by `guest::package`.
@@ -93,8 +93,8 @@ enum Kind {
 
 fn kind(command: &str) -> Option<Kind> {
     let starts = |prefix: &str| command.starts_with(prefix);
-    if starts("cargo run --release -- demo") || starts("cargo build --release") {
-        Some(Kind::Release)
+    if starts("cargo run -- demo") || starts("cargo build --release") {
+        Some(Kind::Build)
     } else if starts("ctl/dist/package") {
         Some(Kind::Package)
     } else if command == format!("dpkg -i target/{PACKAGE}") {
@@ -150,7 +150,9 @@ fn run_all(wanted: Kind) -> Result<()> {
 
 #[test]
 fn the_demo_is_built_and_runs() -> Result<()> {
-    run_all(Kind::Release)
+    run_all(Kind::Build)?;
+    // Earlier versions of the README began with this command.
+    run_alone("cargo run --release -- demo")
 }
 
 #[test]
@@ -164,13 +166,11 @@ fn the_package_is_built() -> Result<()> {
 #[test]
 fn commands_that_need_no_cluster_run() -> Result<()> {
     let program = blkrepl()?.display();
-    readme()?.iter().try_for_each(|command| {
-        match (kind(command), command.strip_prefix("cargo run --release --")) {
-            (_, Some(words)) => run_alone(&format!("'{program}'{words}")),
-            (Some(Kind::Package), _) => run_alone(&format!("{command} --program '{program}'")),
-            (Some(Kind::TestsRun), _) => check_tests_run(command),
-            _ => Ok(()),
-        }
+    readme()?.iter().try_for_each(|command| match (kind(command), command.strip_prefix("cargo run --")) {
+        (_, Some(words)) => run_alone(&format!("'{program}'{words}")),
+        (Some(Kind::Package), _) => run_alone(&format!("{command} --program '{program}'")),
+        (Some(Kind::TestsRun), _) => check_tests_run(command),
+        _ => Ok(()),
     })
 }
 
@@ -196,7 +196,7 @@ fn commands_against_a_cluster_run() {
                 .replace(EXAMPLE_DIR, &cluster.dir().display().to_string())
                 .replace(EXAMPLE_BINARY, &blkrepl()?.display().to_string());
             match kind {
-                Kind::Release | Kind::Package | Kind::Install | Kind::CargoTest | Kind::TestsRun => {}
+                Kind::Build | Kind::Package | Kind::Install | Kind::CargoTest | Kind::TestsRun => {}
                 Kind::Dev => check_dev(cluster, &command)?,
                 Kind::Plain => run_plain(&ready)?,
                 Kind::Nbdfuse => run_nbdfuse(cluster.dir(), &ready)?,

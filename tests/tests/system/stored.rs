@@ -1,6 +1,6 @@
 //! Makes the archives of `tests/stored` ([`blkrepl_tests::stored`]) with the released programs. Once for each release:
 //!
-//!     cargo test --test system -- --ignored stored::fourth_release
+//!     cargo test --workspace --test system -- --ignored stored::fourth_release
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

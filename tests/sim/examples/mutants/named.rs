@@ -33,9 +33,9 @@ impl Verdict {
 
 impl TestBinaries {
     pub(crate) fn build() -> Result<Self> {
-        // Of all packages, as `cargo test` has built them: a single package would get other features.
+        // Of all packages, as `tests/run` has built them: a single package would get other features.
         let output = cargo("test")?
-            .args(["--lib", "--no-run"])
+            .args(["--workspace", "--lib", "--no-run"])
             .args(["--message-format", "json-render-diagnostics"])
             .stderr(Stdio::inherit())
             .output()

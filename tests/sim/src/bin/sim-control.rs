@@ -93,7 +93,7 @@ fn many(cli: &Cli) -> ExitCode {
     let services = if cli.services { " --services" } else { "" };
     for (seed, why) in &totals.failed {
         println!("seed {seed}: VIOLATION of {why}");
-        println!("replay: cargo run --bin sim-control -- --seed {seed}{services}");
+        println!("replay: cargo sim-control --seed {seed}{services}");
     }
     if cli.hashes {
         totals.hashes.iter().for_each(|(seed, hash)| println!("{seed} {hash:016x}"));

@@ -1,6 +1,6 @@
 //! Records the corpus of a release in `tests/corpus`, with the released program:
 //!
-//!     cargo test --test system -- --ignored compatible::record::fourth_release
+//!     cargo test --workspace --test system -- --ignored compatible::record::fourth_release
 
 use std::fs;
 use std::path::Path;
