@@ -257,6 +257,9 @@ pub fn volume(v: &VolumeView) -> String {
         out.push_str(&format!("  clients: {}\n", crate::security::grants(&v.allow)));
     }
     out.extend(v.life.owner.as_ref().map(|owner| format!("  owner: {owner}\n")));
+    out.extend(
+        v.life.former_owner.as_ref().map(|owner| format!("  owner: none since {owner} was removed\n")),
+    );
     out.extend(v.life.blank.then_some("  blank: a driver may format it\n"));
     out.extend(v.options.lines().iter().map(|line| format!("  {line}\n")));
     out.extend(v.relocation.as_ref().map(|[from, to]| format!("  a replica moves from {from} to {to}\n")));

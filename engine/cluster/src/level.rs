@@ -81,6 +81,8 @@ impl Level {
     pub const MIRROR_PROOFS: Self = Self::ISSUERS;
     /// A request may name a volume by its id.
     pub const VOLUME_IDS: Self = Self::ISSUERS;
+    /// A volume remembers its provisioner when that client is removed.
+    pub const FORMER_OWNERS: Self = Self::ISSUERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::ISSUERS;
 }

@@ -154,10 +154,23 @@ fn no_field_of_a_request_gets_a_client_beyond_its_role() {
         ] {
             ensure!(reaches(role, volume) == may, "{role} and {volume}");
         }
-        fleet.json("n1", "client remove provisioner")?;
+        let said = fleet.typed("n1", "client remove provisioner")?.ok()?.stdout;
+        ensure!(said.contains("its volumes stay, without an owner: own"), "{said}");
         ensure!(open.ask(json!({"op": "status"}))?["error"]["kind"] == "denied");
         refused(&typed(fleet, "provisioner", "status")?, &["was removed"])?;
         ensure!(fleet.json("n1", "volume show own")?["owner"].is_null());
+        let file = fleet.home("without_own.toml");
+        let mut setup = fleet.typed("n1", "export")?.ok()?.stdout.parse::<toml::Table>()?;
+        setup["volume"].as_table_mut().context("no volumes")?.remove("own");
+        fs::write(&file, setup.to_string())?;
+        let spared = || {
+            anyhow::Ok(
+                fleet.json("n1", &format!("apply {} --delete --dry-run", file.display()))?["spared"].take(),
+            )
+        };
+        ensure!(spared()? == json!({"own": "provisioner"}), "the volume went with its provisioner");
+        fleet.json("n1", "volume set own --owner none")?;
+        ensure!(spared()? == json!({}));
 
         // The old certificate of the same key names no end.
         let key = public_key(fleet, "operator/client-key.pem")?;

@@ -7,7 +7,8 @@ use blkrepl_api::labels::CSI_PREFIX;
 use blkrepl_api::security::ClientRole;
 
 use super::draft::Draft;
-use crate::commands::cluster_file::{Client, Setup, Volume};
+use crate::commands::cluster_file::present::Present;
+use crate::commands::cluster_file::{Client, Volume};
 
 /// How the labels begin by which the plugin for Proxmox knows its volumes.
 const PROXMOX_PREFIX: &str = "proxmox/";
@@ -28,8 +29,12 @@ fn driver_of(label: &str) -> Option<&'static str> {
 }
 
 /// The provisioner or driver that manages each volume that has one, by the volume's name.
-pub(super) fn of(setup: &Setup) -> BTreeMap<&str, &str> {
+pub(super) fn of(Present { setup, status, .. }: &Present) -> BTreeMap<&str, &str> {
     let mut owners = setup.provisioners();
+    // The removal of a provisioner, as for a new key, does not end the claims that it has served.
+    for view in &status.volumes {
+        owners.extend(view.life.former_owner.as_deref().map(|owner| (view.name.as_str(), owner)));
+    }
     for (name, volume) in &setup.volumes {
         let labelled = volume.labels.keys().find_map(|label| driver_of(label));
         if let Some(driver) = labelled.or(is_guest_disk(name).then_some("Proxmox")) {

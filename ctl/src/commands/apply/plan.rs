@@ -27,7 +27,7 @@ impl Plan {
         let model = Model::of(present)?;
         let target = Setup::default();
         let now = &present.setup;
-        let owners = owners::of(now);
+        let owners = owners::of(present);
         let mut draft = Draft { wanted, present, options, owners, places, model, target, plan };
         let volumes = owners::spare_volumes(&mut draft);
         let clients = owners::spare_clients(&mut draft);

@@ -19,7 +19,9 @@ pub(super) fn apply(state: &mut ClusterState, volume: VolumeId, op: LifeOp) -> R
                     "no provisioner is named {name:?}; see `blkrepl client list`"
                 )));
             }
-            find(state, volume)?.life.owner = owner;
+            let life = &mut find(state, volume)?.life;
+            life.owner = owner;
+            life.former_owner = None;
         }
         LifeOp::Blank => find(state, volume)?.life.blank = true,
         LifeOp::Formatted(snapshots) => {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::security::{Access, ClientRole, Owner};
 use super::{Attachment, ClusterState, Tenure, VolumeRecord};
+use crate::level::Level;
 use crate::refused::Refused;
 
 /// The most hosts that have a read-only grant of one volume.
@@ -220,7 +221,11 @@ impl ClusterState {
         for id in Vec::from_iter(self.volumes.values().filter(has_right).map(|volume| volume.id)) {
             let Some(volume) = self.volumes.get_mut(&id) else { continue };
             volume.release(self.applied, host);
-            volume.life.owner.take_if(|owner| owner == host);
+            if let Some(owner) = volume.life.owner.take_if(|owner| owner == host)
+                && self.level >= Level::FORMER_OWNERS
+            {
+                volume.life.former_owner = Some(owner);
+            }
         }
     }
 }

@@ -15,6 +15,9 @@ pub struct Life {
     /// The provisioner that manages the volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// The provisioner that managed the volume until it was removed. Its users may still need the volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former_owner: Option<String>,
     /// A driver may format the volume. Once this is false, it stays so.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
@@ -71,7 +74,7 @@ impl Life {
 /// A change of a volume's [`Life`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LifeOp {
-    /// Sets [`Life::owner`].
+    /// Sets [`Life::owner`], and forgets a former owner.
     Own(Option<String>),
     /// Sets [`Life::blank`], in the creation of a volume.
     Blank,

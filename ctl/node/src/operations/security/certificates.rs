@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use blkrepl_api::health::listed;
 use blkrepl_api::issued::Issued;
 use blkrepl_api::request::ClientAdd;
 use blkrepl_api::security::ClientFiles;
@@ -122,5 +123,14 @@ pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result
     let mut lines = vec![format!("client {name} is shut out")];
     lines.extend(confirm(ops, |_| true).await);
     lines.extend(left_by(ops, &before, &name));
+    let owned = before.volumes.values().filter(|volume| volume.life.owner.as_ref() == Some(&name));
+    let owned = Vec::from_iter(owned.map(|volume| volume.name.clone()));
+    if !owned.is_empty() {
+        lines.push(format!(
+            "its volumes stay, without an owner: {}. `blkrepl volume set VOLUME --owner NAME` gives each to a \
+             provisioner",
+            listed(&owned)
+        ));
+    }
     Ok(Done::of_cluster(lines.join("\n")))
 }
