@@ -33,7 +33,13 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                          --valid TIME` issues another certificate"
                     ));
                 }
-                if old.role != new.role {
+                if takes_rights_away(old.role, new.role) {
+                    let why = format!(
+                        "a file cannot take the rights of a role away; run `blkrepl client add {name} --replace --role \
+                         ROLE` first"
+                    );
+                    draft.places.wrong(&["client", name, "role"], why);
+                } else if old.role != new.role {
                     draft.plan.report.notes.push(format!(
                         "client {name}: `role` applies only to a new client; `blkrepl client add {name} --replace \
                          --role ROLE` changes it"
@@ -80,6 +86,13 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             draft.plan.steps.push(Step::Change(request.into()));
         }
     }
+}
+
+/// True if the file names a role that lacks rights which the client has. A note would leave those rights in force
+/// behind a successful run.
+fn takes_rights_away(old: Option<ClientRole>, new: Option<ClientRole>) -> bool {
+    old.zip(new)
+        .is_some_and(|(old, new)| old != new && old != ClientRole::Viewer && new != ClientRole::Operator)
 }
 
 /// A volume that no `owns` names keeps its owner, because a provisioner creates volumes after the file was written.

@@ -41,7 +41,12 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     let mut scheduled = BTreeSet::new();
     for (first, schedule) in wanted {
         for volume in volumes(first, schedule) {
-            draft.need_volume(&["schedule", first], &volume);
+            let path: &[&str] = if schedule.with.contains(&volume) {
+                &["schedule", first, "with"]
+            } else {
+                &["schedule", first]
+            };
+            draft.need_volume(path, &volume);
             // A volume with a schedule of its own stays there when it joins a service.
             let is_settled = schedule.service.is_some() && now.get(first) == Some(schedule);
             if !is_settled && !scheduled.insert(volume.clone()) {

@@ -375,3 +375,11 @@ fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
     let present = cluster("[volume.claim]\nsize = '2MiB'\nlabels = { 'blkrepl.io/content' = 'ext4' }");
     assert_eq!(steps(&present, "[volume.claim]\nsize = '1MiB'", true), "");
 }
+
+#[test]
+fn a_file_that_lowers_a_role_is_refused() {
+    let present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
+    let why = refusal(&present, "[client.alice]\nrole = 'viewer'", false);
+    assert!(why.contains("line 2, key client.alice.role") && why.contains("--replace --role"), "{why}");
+    assert_eq!(steps(&present, "[client.alice]\n[client.bob]\nrole = 'operator'", false), "");
+}
