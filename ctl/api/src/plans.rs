@@ -3,7 +3,9 @@
 use blkrepl_cluster::plans::BackupPlan;
 pub use blkrepl_cluster::plans::{CHECK_INTERVAL_S, EVERY_S, PlanSettings, backup_interval};
 use blkrepl_cluster::{ClusterState, Mistake, Retention};
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value};
 
 use crate::backups::is_suspended;
 use crate::keywords::is_off;
@@ -31,6 +33,19 @@ pub struct PlanSpec {
     /// Where to, how often, and what to keep.
     #[serde(flatten)]
     pub settings: PlanSettings,
+}
+
+/// Reads the plan of a request. serde cannot refuse the unknown fields of a flattened struct, and a misspelt `keep`
+/// would keep all backups. The fields of a [`PlanView`] are allowed, so that a program may send back what it has read.
+pub(crate) fn strictly<'de, D: Deserializer<'de>>(from: D) -> Result<PlanSpec, D::Error> {
+    let given = Value::deserialize(from)?;
+    let spec = PlanSpec::deserialize(&given).map_err(D::Error::custom)?;
+    let view = PlanView { name: String::new(), spec, mark: String::new(), groups: Vec::new(), trouble: None };
+    let known = serde_json::to_value(&view).map_err(D::Error::custom)?;
+    match given.as_object().into_iter().flat_map(Map::keys).find(|field| known.get(field).is_none()) {
+        Some(field) => Err(D::Error::custom(format!("unknown field `{field}` in `plan`"))),
+        None => Ok(view.spec),
+    }
 }
 
 /// One plan.
@@ -277,6 +292,15 @@ mod tests {
         {
             assert_eq!(check(text, interval), Ok(()), "{text}");
         }
+    }
+
+    #[test]
+    fn a_request_may_repeat_a_listed_plan_but_not_misspell_a_field() {
+        let listed =
+            serde_json::json!({"name": "p", "mark": "m", "groups": [], "volumes": ["db"], "keep": "7x1d"});
+        assert_eq!(strictly(listed).unwrap().kept(), "7x1d");
+        let why = strictly(serde_json::json!({"volumes": ["db"], "kep": "7x1d"})).unwrap_err();
+        assert_eq!(why.to_string(), "unknown field `kep` in `plan`");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_host::args::path;
 use blkrepl_storage::durable;
 use blkrepl_tls::{Key, PublicKey, text};
@@ -31,6 +31,13 @@ impl KeyArgs {
                 .with_context(|| format!("cannot write {}", file.display()))?;
         }
         let pem = read(&file)?.public_pem();
+        // No node would take the public key of another kind.
+        PublicKey::from_pem(&pem).map_err(|_| {
+            anyhow!(
+                "{} is no key of ECDSA P-256; name a new file, and this command makes one",
+                file.display()
+            )
+        })?;
         invocation.print(&json!({"public_key": pem}), || pem.clone())
     }
 }

@@ -60,6 +60,7 @@ pub struct BackupPlan {
     /// Name of the plan.
     pub name: String,
     /// The plan.
+    #[serde(deserialize_with = "crate::plans::strictly")]
     pub plan: PlanSpec,
     /// The directory at the plan's path is its target from now on, although it has no mark, or another cluster's.
     #[serde(default)]
