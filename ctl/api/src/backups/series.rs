@@ -11,15 +11,22 @@ pub(super) fn pass_on(all: &mut BTreeMap<String, Target>, planned: &BTreeSet<&St
     let mut open =
         Vec::from_iter(all.iter_mut().filter(|(place, it)| !planned.contains(place) && !is_fixed(it)));
     open.sort_by_key(|(_, target)| last_run(target));
-    let mut rest = &mut open[..];
-    while let [(place, former), later @ ..] = rest {
-        let next = later.iter_mut().find(|(next_place, next)| follows(place, former, next_place, next));
-        if let Some((_, next)) = next {
-            next.interval_s = next.interval_s.or(former.interval_s);
-            former.interval_s = None;
-            former.failed = None;
-        }
-        rest = later;
+    // Names come first. Otherwise the next place of one series would also stand in for another series that has ended.
+    let mut successors = Vec::from_iter(
+        (0..open.len()).map(|at| (at + 1..open.len()).find(|next| is_renumbered(&open[at], &open[*next]))),
+    );
+    for at in 0..open.len() {
+        // Only a place that has a backup uses its successor up. A failure may end with any later backup.
+        let has_backup = |at: usize| !open[at].1.holding.times.is_empty();
+        let is_taken =
+            |next| (0..open.len()).any(|other| successors[other] == Some(next) && has_backup(other));
+        let is_free = |next: &usize| !has_backup(at) || !is_taken(*next);
+        let due = || (at + 1..open.len()).filter(is_free).find(|next| is_next_due(open[at].1, open[*next].1));
+        let Some(next) = successors[at].or_else(due) else { continue };
+        successors[at] = Some(next);
+        let interval_s = open[at].1.interval_s.take();
+        open[at].1.failed = None;
+        open[next].1.interval_s = open[next].1.interval_s.or(interval_s);
     }
 }
 
@@ -39,22 +46,31 @@ fn is_fixed(target: &Target) -> bool {
     is_frequent || gaps().any(|gap| in_time.contains(&gap))
 }
 
-/// True if the last backup of `next` continues the series of `former`.
-fn follows(place: &str, former: &Target, next_place: &str, next: &Target) -> bool {
-    let Some((then, now)) = last_run(former).zip(next.holding.times.last().copied()) else { return false };
-    if now <= then {
-        return false;
-    }
-    let is_renumbered = without_numbers(place) == without_numbers(next_place);
+/// A place with its record.
+type Place<'a> = (&'a String, &'a mut Target);
+
+/// The seconds from the last run at `former` to the last backup at `next`, if that backup is the later one.
+fn gap(former: &Target, next: &Target) -> Option<u64> {
+    next.holding.times.last()?.checked_sub(last_run(former)?).filter(|gap| *gap > 0)
+}
+
+/// True if `next` continues the series of `former` under a name with other numbers.
+fn is_renumbered((place, former): &Place<'_>, (next_place, next): &Place<'_>) -> bool {
     // A retention may leave a fixed directory a single backup, so only a date in its name tells.
-    if former.holding.directory.is_some() || next.holding.directory.is_some() {
-        return is_renumbered && has_year(place) && has_year(next_place);
-    }
+    let needs_year = former.holding.directory.is_some() || next.holding.directory.is_some();
+    gap(former, next).is_some()
+        && without_numbers(place) == without_numbers(next_place)
+        && (!needs_year || has_year(place) && has_year(next_place))
+}
+
+/// True if another tool has begun `next` when the next backup of `former` was due.
+fn is_next_due(former: &Target, next: &Target) -> bool {
+    let Some((gap, interval)) = gap(former, next).zip(former.interval_s) else { return false };
     // Two fixed places get their first backups at about the same time.
-    let is_next_due = former.interval_s.is_some_and(|interval| {
-        now - then >= interval / 2 && next.interval_s.is_none_or(|own| own == interval)
-    });
-    is_renumbered || is_next_due
+    gap >= interval / 2
+        && next.interval_s.is_none_or(|own| own == interval)
+        && former.holding.directory.is_none()
+        && next.holding.directory.is_none()
 }
 
 fn without_numbers(place: &str) -> String {
@@ -132,6 +148,20 @@ mod tests {
         assert_eq!(tool.troubled(3 * DAY), ["/db-1.tar", "/db-2.tar"]);
         tool.run("/db-3.tar", 2 * DAY + 60, None, Some(DAY));
         assert!(tool.troubled(3 * DAY).is_empty());
+    }
+
+    #[test]
+    fn one_series_does_not_hide_the_end_of_another() {
+        for [local_at, far_at] in [[0, 60], [60, 0]] {
+            let mut tool = Tool::new();
+            for day in 0..5 {
+                tool.run(&format!("/local/db-{day}.tar"), day * DAY + local_at, None, Some(DAY));
+                if day < 2 {
+                    tool.run(&format!("s3://far/db-{day}.tar"), day * DAY + far_at, None, Some(DAY));
+                }
+            }
+            assert_eq!(tool.troubled(4 * DAY + 60), ["s3://far/db-1.tar"]);
+        }
     }
 
     #[test]
