@@ -85,8 +85,9 @@ impl VolumeSetArgs {
         }
         if let Some(size) = self.snapshot_limit {
             let limit = |dry_run| request::SnapshotLimit { volume: volume.clone(), size, dry_run }.into();
-            // A new space without a limit would get its size as one, and giving the space up lifts the limit.
-            let at = usize::from(self.snapshot_space == Some(0));
+            // A new space without a limit gets its size as one, and giving the space up lifts the limit. So a limit
+            // goes before a new space, and `none` goes after it.
+            let at = if size == 0 || self.snapshot_space == Some(0) { further.len() } else { 0 };
             further.insert(at, ("--snapshot-limit", limit(true), limit(self.confirm.is_dry_run())));
         }
         // Try them first, so that a refusal of any request leaves everything unchanged.

@@ -12,6 +12,19 @@ use super::{MIB, check, listed, options, points, says, write};
 const SIZE: usize = 48 * MIB;
 
 #[test]
+fn a_new_space_keeps_the_limit_none_that_is_given_with_it() {
+    with_cluster("snapshot_no_limit", options(SIZE), |cluster| {
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        wait_for("the feature level", FAILOVER_LIMIT, || {
+            says(cluster, "n1", "volume set vol0 --snapshot-space 8MiB --snapshot-limit none", &[])
+        })?;
+        let exported = cluster.cli("n1", &["export"])?.ok()?.stdout;
+        ensure!(exported.contains("snapshot_limit = \"none\""), "{exported}");
+        Ok(())
+    });
+}
+
+#[test]
 fn snapshots_outlive_zeroes_and_trims_and_their_space_grows_before_one_is_evicted() {
     with_cluster("snapshot_room", options(SIZE), |cluster| {
         cluster.wait_in_sync(SYNC_LIMIT)?;
