@@ -66,7 +66,10 @@ fn is_time(before: &str, after: &str) -> bool {
     let hour = &before[start.len()..];
     let minute = &after[..after.len() - after.trim_start_matches(is_digit).len()];
     let host = before.rsplit('@').next().unwrap_or_default();
-    let is_host = host.parse::<Ipv4Addr>().is_ok() || before.starts_with('[');
+    // In `nas01:22-db`, the two digits belong to a name. In a time they follow a separator, or the T after a date.
+    let name = start.strip_suffix('T').unwrap_or(start);
+    let is_numbered_name = hour.len() == 2 && name.ends_with(|c: char| c.is_ascii_alphabetic());
+    let is_host = is_numbered_name || host.parse::<Ipv4Addr>().is_ok() || before.starts_with('[');
     hour.len() >= 2 && minute.len() == 2 && !is_host
 }
 
@@ -83,6 +86,8 @@ mod tests {
             "https://example.org/db",
             "root@nas01:/srv/backup",
             "nas01:2026/db",
+            "nas01:22-db",
+            "root@nas01:01_backups",
             "10.0.0.11:22/db",
             "[fd00::1]:/srv",
             "[2001:41:1::1]:/srv",
