@@ -170,7 +170,11 @@ pub(crate) async fn follow(ops: &Arc<Operations>, request: &MirrorFollow) -> Res
     let services = services_to_stop(ops, &state, mirror).await?;
     let site = NodeSite::new(ops, mirror.id);
     let amount = match site.written_since_oldest().await {
-        Some((written, time)) => format!("at most {}, written here after {}", bytes(written), date(time)),
+        Some((written, time)) => format!(
+            "at most {}, written here after {}, or more if it was restored from an image",
+            bytes(written),
+            date(time)
+        ),
         None => "what it has not sent".into(),
     };
     let volumes = volumes_of(&state, mirror);
