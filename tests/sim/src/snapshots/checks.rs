@@ -251,8 +251,15 @@ impl World {
                 self.node(id).driver.has_wished = true;
             }
             Notice::GivenUp => {}
-            Notice::RolledBack { unreadable_bytes, .. } => {
-                if *unreadable_bytes > 0 && !self.snapshots.has_gaps && self.store_served(id).is_some() {
+            // A gap excuses only a rollback that reports it.
+            Notice::RolledBack { name, unreadable_bytes: 0 } => {
+                if self.snapshots.has_gaps && self.reigns(id) && self.store_served(id).is_some() {
+                    let state = self.state(id);
+                    self.check_content(Invariant::RollbackWhole, named(name), 0, &state);
+                }
+            }
+            Notice::RolledBack { .. } => {
+                if !self.snapshots.has_gaps && self.store_served(id).is_some() {
                     self.broke(
                         Invariant::RollbackWhole,
                         format!("{id} reports {notice:?}, though it could read all"),
