@@ -1,14 +1,14 @@
 //! Takes the sockets that a service manager passed out of this process' environment, once, at its very start.
 //!
-//! `blkrepl_node::activation` interprets `LISTEN_PID`, `LISTEN_FDS` and `LISTEN_FDNAMES`. The variables are removed and
-//! the descriptors marked close-on-exec, so that no child process takes the sockets again.
+//! `blkrepl_membership::listener::activation` interprets `LISTEN_PID`, `LISTEN_FDS` and `LISTEN_FDNAMES`. The variables
+//! are removed and the descriptors marked close-on-exec, so that no child process takes the sockets again.
 //!
-//! The one place of the command line that needs `unsafe`: a number becomes an owned descriptor.
+//! The one place of the binary that needs `unsafe`: a number becomes an owned descriptor.
 
 use std::os::fd::{FromRawFd, OwnedFd};
 
 use anyhow::{anyhow, bail};
-use blkrepl_node::activation::{FIRST, Passed, announced};
+use blkrepl_membership::listener::activation::{FIRST, Passed, announced};
 use rustix::io::{FdFlags, fcntl_setfd};
 
 const VARIABLES: [&str; 3] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"];

@@ -7,5 +7,5 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     // This must come first: it is sound only while no other thread runs and no descriptor has been opened.
     let passed = listen_fds::take();
-    blkrepl_ctl::cli::main(passed)
+    blkrepl_ctl::cli::main(blkrepl_node::run, passed)
 }

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::peers::tls::enrol;
 use blkrepl_node::http::{self, HttpRequest, Route};
-use blkrepl_node::tls::enrol;
 use blkrepl_tls::{
     ANY_NODE, Authority, HANDSHAKE_LEN_MAX, Handshake, Identity, Key, PLAIN_LEN_MAX, Purpose, RECORD_LEN_MAX,
     Subject, TlsError, TlsStream,

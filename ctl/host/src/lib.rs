@@ -12,7 +12,7 @@
 //! remote_place           refuses a path such as s3:shop
 //! first_process          the parent of a node in a container
 //! console                printing that does not fail when the reader has exited
-//! memory, signals, task, random, kernel, netlink, system_text
+//! memory, signals, sync, task, random, kernel, netlink, system_text
 //!                        small services of the kernel and the runtime
 //! ```
 
@@ -38,6 +38,7 @@ pub mod random;
 pub mod remote_place;
 pub mod sandbox;
 pub mod signals;
+pub mod sync;
 pub mod system_text;
 pub mod task;
 pub mod tool;

@@ -17,6 +17,8 @@ use blkrepl_core::types::{LogIndex, Nanos};
 use blkrepl_host::config::services::ServicesConfig;
 use blkrepl_host::node_dir::holder;
 use blkrepl_host::{sandbox, task};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::events::{EventLog, NewEvent};
 use blkrepl_raft::{SubmitError, boot_time};
 use blkrepl_supervisor::exchange::{Exchange, LOCK_FILE, Order, Orders, OwnNode, RunRecord, Served};
 use blkrepl_supervisor::{TICK, has_time_to_start, watchdog};
@@ -24,8 +26,6 @@ use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use crate::cluster::Cluster;
-use crate::events::{EventLog, NewEvent};
 use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;
 

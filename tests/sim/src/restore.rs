@@ -1,5 +1,5 @@
 //! Operators copy a node's disk at any moment, and put the copy back at any later one [R29]. The nodes have the cluster
-//! note how often their metadata was written, as `ctl/node/src/volumes/written.rs` does.
+//! note how often their metadata was written, as `ctl/replicas/src/volumes/written.rs` does.
 //!
 //! The atlas holds back what docs/how-to/operations.md says is not noticed: a copy that is older than the disk, and no
 //! older than the last note. A copy with the disk's own count is put back while its replica is out of the in-sync set.

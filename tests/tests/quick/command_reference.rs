@@ -14,7 +14,7 @@ fn page() -> String {
     let mut tree = tree().disable_help_subcommand(true);
     tree.build();
     let mut page = format!(
-        "# Commands\n\n<!-- Generated from ctl/src/commands by: {BLESS} -->\n\n\
+        "# Commands\n\n<!-- Generated from ctl/cli/src/commands by: {BLESS} -->\n\n\
          This page has every command of `blkrepl` with its options and examples, as `blkrepl COMMAND --help` and the \
          man pages\nshow them. [cli.md](cli.md) has the exit codes, the JSON output, and how to write sizes and \
          times.\n\n\

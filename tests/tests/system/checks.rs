@@ -62,6 +62,11 @@ fn walls() -> Result<()> {
         dependencies("blkrepl-csi")?.iter().any(is_of_driver)
             && !dependencies("blkrepl")?.iter().any(is_of_driver)
     );
+    let is_of_daemon = |name: &String| name == "blkrepl-node" || name == "blkrepl-replicas";
+    ensure!(
+        !dependencies("blkrepl-ctl")?.iter().any(is_of_daemon),
+        "the commands depend on the daemon, so each edit of the daemon would have them compiled again"
+    );
     for package in ["blkrepl-core", "blkrepl-cluster", "blkrepl-mirror", "blkrepl-api"] {
         let found = dependencies(package)?.into_iter().find(|name| runtimes.contains(&name.as_str()));
         ensure!(found.is_none(), "{package} depends on {found:?}; see `cargo tree -p {package}`");

@@ -168,7 +168,7 @@ fn the_directory_of_a_test_that_was_killed_is_removed() -> Result<()> {
 #[test]
 fn a_changed_file_gets_the_tests_of_its_longest_path_and_of_its_package() -> Result<()> {
     for (file, wanted) in [
-        ("ctl/src/commands/volume/verify.rs", "checksums verify rdeps(blkrepl) | none()"),
+        ("ctl/cli/src/commands/volume/verify.rs", "checksums verify rdeps(blkrepl-ctl) | none()"),
         ("engine/stream/src/gone.rs", "seeds snapshot_stream rdeps(blkrepl-stream) | none()"),
         ("tests/tests/system/mirror/life.rs", "mirror none()"),
         ("tests/tests/guest/hidden.rs", "guest::hidden none()"),

@@ -1,8 +1,9 @@
 //! Decides by its module whether a line is logged.
 //!
-//! A module has up to two names: its path in the source, which is the target of its lines, and an alias. The aliases
-//! are the names that earlier releases documented, and that operators have in `BLKREPL_LOG` and in scripts.
+//! A module has up to two names: the target of its lines, and an alias. The aliases are the names that earlier releases
+//! documented, and that operators have in `BLKREPL_LOG` and in scripts.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use tracing::level_filters::LevelFilter;
@@ -38,6 +39,13 @@ const ALIASES: &[(&str, &str)] = &[
     ("blkrepl_ctl::commands::dev", "blkrepl_ctl::dev"),
     ("blkrepl_ctl::commands::demo", "blkrepl_ctl::dev::demo"),
 ];
+
+/// The target of a module's lines. It is the module's path, but all crates of the daemon log as `blkrepl_node`.
+pub(super) fn target_of(path: &str) -> Cow<'_, str> {
+    let below =
+        ["blkrepl_membership", "blkrepl_replicas"].into_iter().find_map(|name| path.strip_prefix(name));
+    below.map_or(path.into(), |below| format!("blkrepl_node{below}").into())
+}
 
 fn alias(target: &str) -> Option<String> {
     ALIASES.iter().find_map(|(module, alias)| {
@@ -80,7 +88,7 @@ impl Filter {
     }
 
     fn admits(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= self.level(metadata.target())
+        *metadata.level() <= self.level(&target_of(metadata.target()))
     }
 }
 
@@ -103,6 +111,13 @@ impl<S: Subscriber> Layer<S> for Filter {
 mod tests {
     use super::*;
     use crate::log::levels::Levels;
+
+    #[test]
+    fn all_crates_of_the_daemon_log_under_its_name() {
+        assert_eq!(target_of("blkrepl_membership::events"), "blkrepl_node::events");
+        assert_eq!(target_of("blkrepl_replicas::volumes::follow"), "blkrepl_node::volumes::follow");
+        assert_eq!(target_of("blkrepl_raft::node"), "blkrepl_raft::node");
+    }
 
     const TARGETS: [&str; 15] = [
         "blkrepl_raft::store",

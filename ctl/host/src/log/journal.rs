@@ -58,7 +58,7 @@ fn datagram(line: &LogLine) -> Vec<u8> {
     put("PRIORITY", priority);
     put("SYSLOG_IDENTIFIER", "blkrepl");
     put("MESSAGE", &line.said());
-    put("BLKREPL_TARGET", line.target);
+    put("BLKREPL_TARGET", &line.target);
     for (name, value) in &line.fields {
         let name = format!("BLKREPL_{}", name.to_uppercase().replace('.', "_"));
         match value {

@@ -1,6 +1,7 @@
 //! One line of the log, as text and as JSON. Control characters are escaped, so untrusted text cannot end the line or
 //! control a terminal.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write};
 use std::time::SystemTime;
 
@@ -8,11 +9,13 @@ use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
+use super::filter::target_of;
+
 /// The level, target, message and fields of one `tracing` event.
 pub(super) struct LogLine {
     pub(super) level: Level,
     /// The module that logged the line.
-    pub(super) target: &'static str,
+    pub(super) target: Cow<'static, str>,
     pub(super) message: String,
     pub(super) fields: Vec<(&'static str, Value)>,
     /// The fields as ` name=value` pairs, for the text format.
@@ -22,7 +25,7 @@ pub(super) struct LogLine {
 impl LogLine {
     pub(super) fn of(event: &Event<'_>) -> Self {
         let level = *event.metadata().level();
-        let target = event.metadata().target();
+        let target = target_of(event.metadata().target());
         let mut line =
             Self { level, target, message: String::new(), fields: Vec::new(), shown: String::new() };
         event.record(&mut line);
@@ -59,7 +62,7 @@ impl LogLine {
             self.fields.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         all.insert("time".into(), time(now).into());
         all.insert("level".into(), self.level.as_str().to_lowercase().into());
-        all.insert("target".into(), self.target.into());
+        all.insert("target".into(), self.target.as_ref().into());
         all.insert("message".into(), self.message.as_str().into());
         format!("{}\n", Value::Object(all))
     }
@@ -106,7 +109,7 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::log) fn line() -> LogLine {
-        let target = "blkrepl_ctl::node";
+        let target = "blkrepl_ctl::node".into();
         let message = "one\ntwo \x1b[2J".into();
         let mut line =
             LogLine { level: Level::WARN, target, message, fields: Vec::new(), shown: String::new() };

@@ -12,10 +12,9 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::security::ClientRole;
 use blkrepl_api::{Refusal, Reply, Request, word};
+use blkrepl_membership::access::Caller;
+use blkrepl_membership::events::{EventLog, NewEvent};
 use serde_json::{Value, json};
-
-use crate::access::Caller;
-use crate::events::{EventLog, NewEvent};
 
 /// Most characters logged of one field.
 const FIELD_CHARS_MAX: usize = 200;

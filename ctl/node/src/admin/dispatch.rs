@@ -10,12 +10,13 @@ use blkrepl_api::request::{AnsweredBy, CaughtUp, Greeting, VolumeWatch};
 use blkrepl_api::security::ClientView;
 use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, StatusView, TypedRequest};
 use blkrepl_host::task;
+use blkrepl_membership::cluster::meant::Meant;
+use blkrepl_membership::cluster::{Cluster, asker};
+use blkrepl_membership::peers::tls::Trust;
 use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, NamingFuture, ReplyFuture, to_reply};
 use super::watch::Watcher;
-use crate::cluster::meant::Meant;
-use crate::cluster::{Cluster, asker};
 use crate::operations::backup::{plans, record};
 use crate::operations::balance::commands::{empty_node, empty_pool, rebalance};
 use crate::operations::health::accept;
@@ -34,7 +35,6 @@ use crate::operations::{
     Operations, blank, clone, doctor, events, hosts, lease, log, maintenance, notify, pools, reload, retire,
     services, snapshot, why,
 };
-use crate::peers::tls::Trust;
 
 /// Executes the requests that arrive on the admin socket.
 #[derive(Clone)]

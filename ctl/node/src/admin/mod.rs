@@ -4,6 +4,5 @@ mod audit;
 pub(crate) mod dispatch;
 mod relay;
 pub(crate) mod remote;
-pub(crate) mod secrets;
 pub(crate) mod server;
 mod watch;

@@ -7,12 +7,11 @@ use blkrepl_api::Refusal;
 use blkrepl_api::request::NbdRelay;
 use blkrepl_device::access::NbdAccess;
 use blkrepl_device::locator::target_of;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::find_node;
 use blkrepl_nbd::{ClientOptions, ServerAddress};
 use blkrepl_tls::Purpose;
 use tokio::sync::oneshot;
-
-use crate::cluster::Cluster;
-use crate::cluster::lookup::find_node;
 
 /// The address that a request names. It is always one of the cluster state.
 pub(super) fn address(cluster: &Cluster, request: &NbdRelay) -> Result<ServerAddress, Refusal> {

@@ -11,6 +11,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use blkrepl_api::{Refusal, Request};
 use blkrepl_cluster::security::{ClientRole, Owner};
 use blkrepl_core::types::Fingerprint;
+use blkrepl_membership::access::Rights;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::asker::{self, NoRole, RoleClient};
+use blkrepl_membership::descriptors;
+use blkrepl_membership::peers::tls::Trust;
+use blkrepl_membership::peers::tls::control::RemoteClient;
 use blkrepl_nbd::keepalive;
 use tokio::io::BufReader;
 use tokio::sync::mpsc;
@@ -21,12 +27,6 @@ use super::server::{
     AdminServer, CHECK_INTERVAL, CONNECTIONS_MAX, OTHERS_MAX, Places, not_understood, read_line,
     read_request, with_kind,
 };
-use crate::access::Rights;
-use crate::cluster::Cluster;
-use crate::cluster::asker::{self, NoRole, RoleClient};
-use crate::descriptors;
-use crate::peers::tls::Trust;
-use crate::peers::tls::control::RemoteClient;
 
 /// How long a client without a role has to ask, so that it can be told why it is refused.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);

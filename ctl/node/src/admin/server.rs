@@ -17,6 +17,12 @@ use std::time::Duration;
 use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request, request};
 use blkrepl_host::task::{self, JoinSet};
+use blkrepl_membership::access::redact::event_for;
+use blkrepl_membership::access::secrets;
+use blkrepl_membership::access::{AccessGate, Caller, Rights};
+use blkrepl_membership::cluster::meant::Meant;
+use blkrepl_membership::events::EventLog;
+use blkrepl_membership::listener::Acceptor;
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -25,13 +31,7 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::audit::{Audit, Sender, describe};
-use super::secrets;
 use super::watch::Watcher;
-use crate::access::redact::event_for;
-use crate::access::{AccessGate, Caller, Rights};
-use crate::cluster::meant::Meant;
-use crate::events::EventLog;
-use crate::listener::Acceptor;
 
 /// Limit of concurrent connections of operators.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
@@ -444,7 +444,7 @@ fn all_after(mut after: u64, events: &EventLog) -> Vec<blkrepl_api::events::Even
         let Some(last) = batch.last() else { return all };
         after = last.seq;
         all.extend(batch);
-        if all.len() >= crate::events::EVENTS_MAX {
+        if all.len() >= blkrepl_membership::events::EVENTS_MAX {
             return all;
         }
     }
@@ -456,11 +456,11 @@ mod tests {
     use blkrepl_api::client::{AdminClient, ask_as};
     use blkrepl_api::events::{EventKind, EventRecord};
     use blkrepl_host::config::admin::AdminConfig;
+    use blkrepl_membership::events::NewEvent;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::events::NewEvent;
 
     struct Fake;
 

@@ -7,9 +7,8 @@ use blkrepl_api::changes::{QUIET_INTERVAL, VolumeBrief, VolumeChange};
 use blkrepl_api::filter::Selector;
 use blkrepl_api::request::{VolumeWatch, id_in};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_membership::cluster::{Cluster, asker};
 use tokio::time::{Instant, timeout_at};
-
-use crate::cluster::{Cluster, asker};
 
 pub(crate) struct Watcher {
     cluster: Arc<Cluster>,

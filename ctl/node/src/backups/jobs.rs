@@ -11,11 +11,10 @@ use blkrepl_api::Refusal;
 use blkrepl_api::request::{BackupJob, JobEnd};
 use blkrepl_cluster::plans::PlanSettings;
 use blkrepl_host::random::random_id;
+use blkrepl_host::sync::lock;
 use blkrepl_host::{child, tool, unconfined};
-
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::JobState;
-use crate::lock;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::JobState;
 
 /// A process that is silent for so long is given up. It first speaks when it has read the mark of its target.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,11 +18,10 @@ use blkrepl_cluster::state::backups::Failure;
 use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind, NodeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::calls::payload::JobState;
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::events::wall_seconds;
 use tokio::time::sleep;
-
-use crate::cluster::calls::payload::JobState;
-use crate::cluster::{Cluster, calls};
-use crate::events::wall_seconds;
 
 /// Time between two looks at the clock, and at a job.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

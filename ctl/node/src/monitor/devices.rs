@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 use blkrepl_api::health::FindingKind;
 use blkrepl_device::trouble::{self, Sign, SignAges};
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
 use blkrepl_nbd::split_export;
-
-use crate::cluster::Cluster;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while a device waits or has no keeper, so that the finding ends with its cause.
@@ -30,6 +29,6 @@ pub(crate) async fn watch(cluster: Arc<Cluster>) {
         // A warning may stand for weeks.
         let is_calm = lasting.iter().all(|it| it.kind == FindingKind::DeviceWarning.word());
         pause = if is_calm { LOOK_INTERVAL } else { TROUBLE_INTERVAL };
-        *crate::lock(&cluster.troubled_devices) = lasting;
+        *blkrepl_host::sync::lock(&cluster.troubled_devices) = lasting;
     }
 }

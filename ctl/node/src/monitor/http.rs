@@ -12,6 +12,9 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::service::Service;
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::access::redact::clean_service;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::listener::Acceptor;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,9 +22,6 @@ use tokio::task::AbortHandle;
 
 use super::metrics::Metrics;
 use super::response::{HttpResponse, JSON, NOT_FOUND, OK, UNAVAILABLE};
-use crate::access::redact::clean_service;
-use crate::cluster::Cluster;
-use crate::listener::Acceptor;
 use crate::monitor::page::{Page, PagePart};
 
 /// Limit of concurrent connections. A further connection closes the oldest connection, so idle connections block no
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_with_a_lease_and_its_replicas_in_sync() {
-        use crate::cluster::fixture::{cluster, member};
+        use blkrepl_membership::cluster::fixture::{cluster, member};
         let state = cluster(&[1]);
         let mut restarted = member(1);
         restarted.incarnation.boot += 1;

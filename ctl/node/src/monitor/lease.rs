@@ -4,10 +4,9 @@ use blkrepl_api::events::EventKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::events::{EventLog, NewEvent};
 use tokio::time::{Instant, sleep};
-
-use crate::cluster::Cluster;
-use crate::events::{EventLog, NewEvent};
 
 /// Interval between checks of the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

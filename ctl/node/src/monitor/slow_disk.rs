@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use blkrepl_api::SLOW_FLUSH_MS;
 use blkrepl_api::events::EventKind;
-
-use crate::cluster::Cluster;
-use crate::events::{EventLog, NewEvent};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::events::{EventLog, NewEvent};
 
 /// Interval between checks of the flush time.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -9,12 +9,12 @@ use blkrepl_cluster::health::{FindingKind, HealthOp, OpenFinding};
 use blkrepl_cluster::notify::{Notice, NoticeKind};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::Health;
+use blkrepl_membership::events::wall_seconds;
+use blkrepl_replicas::volumes::Volumes;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
 use super::{Notifier, POLL_INTERVAL, commit};
-use crate::events::wall_seconds;
-use crate::volumes::Volumes;
 
 /// A problem is reported again only after it was absent for this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);

@@ -2,9 +2,8 @@
 
 use blkrepl_api::events::{format_wall, wall_ms};
 use blkrepl_cluster::notify::{Notice, NoticeKind, Outbox, Queue};
+use blkrepl_membership::events::wall_seconds;
 use serde::Serialize;
-
-use crate::events::wall_seconds;
 
 /// The most characters of an event's text that go into the subject.
 const SUBJECT_MAX: usize = 120;

@@ -20,12 +20,12 @@ use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::notify::{Notice, NoticeOp, NotifyChannel};
 use blkrepl_cluster::quote::quoting;
 use blkrepl_host::task::{self, JoinSet};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::events::{EventLog, NewEvent};
 use blkrepl_raft::{SubmitError, boot_time};
+use blkrepl_replicas::volumes::Volumes;
 use tokio::sync::mpsc;
 
-use crate::cluster::Cluster;
-use crate::events::{EventLog, NewEvent};
-use crate::volumes::Volumes;
 use message::Notification;
 
 /// Interval between checks of the disks and the quorum.

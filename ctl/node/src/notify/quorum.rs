@@ -8,13 +8,13 @@ use std::time::Duration;
 use blkrepl_cluster::notify::{Notice, NoticeKind, NotifyChannel};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::events::wall_seconds;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
 use super::message::Notification;
 use super::pace::{Rate, backoff};
 use super::{Notifier, POLL_INTERVAL, deliver};
-use crate::events::wall_seconds;
 
 /// How long the lease may be missing before that is reported. An election or the restart of a node takes less time.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(3);

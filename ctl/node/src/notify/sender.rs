@@ -8,13 +8,13 @@ use std::time::Duration;
 use blkrepl_cluster::notify::{NoticeOp, NotifyChannel};
 use blkrepl_cluster::{Applied, ClusterOp};
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::events::wall_seconds;
 use tokio::time::{Instant, sleep};
 
 use super::message::Notification;
 use super::pace::{Rate, takeover_delay};
 use super::send::may_use;
 use super::{Notifier, commit, deliver};
-use crate::events::wall_seconds;
 
 /// Polling interval while notices are waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::life::LifeOp;
+use blkrepl_membership::cluster::lookup::find_volume;
 
 use super::outcome::done;
 use super::{Operations, snapshot};
-use crate::cluster::lookup::find_volume;
 
 /// A clone of a further snapshot counts as in use, which is the safe side.
 const BLANK_SNAPSHOTS_MAX: usize = 64;

@@ -3,7 +3,6 @@
 
 mod clocks;
 mod links;
-pub mod machine;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +13,14 @@ use blkrepl_api::facts::{Facts, Survey, Unexamined};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::NodeConfig;
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::ClockReading;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::CallError;
+use blkrepl_membership::machine::{self, RunningFacts};
 
 use super::Operations;
 use super::status::patient_status;
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::ClockReading;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::CallError;
-use machine::RunningFacts;
 
 /// Timeout for an echo call or a TCP handshake with another node.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,7 +73,7 @@ async fn facts_of(cluster: &Cluster, id: NodeId) -> Result<Facts, Unexamined> {
 
 impl Handler<calls::DoctorTime> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::DoctorTime) -> Result<(ClockReading, String), Refusal> {
-        Ok((ClockReading::now(), call.echo))
+        Ok((clocks::read_clocks(), call.echo))
     }
 }
 

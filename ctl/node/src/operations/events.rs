@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::events::EventRecord;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::EVENTS_BATCH_MAX;
 
 use super::Operations;
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::find_node;
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::EVENTS_BATCH_MAX;
 
 /// The last [`EVENTS_BATCH_MAX`] events of a node.
 pub(crate) async fn of_node(cluster: &Cluster, node: &str) -> Result<Vec<EventRecord>, Refusal> {

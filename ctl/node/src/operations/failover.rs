@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blkrepl_api::{Refusal, RefusalKind};
-
-use crate::cluster::Cluster;
+use blkrepl_membership::cluster::Cluster;
 
 /// Pause between two tries.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -10,15 +10,15 @@ use blkrepl_api::{Done, Refusal, services};
 use blkrepl_cluster::health::{About, FEW_VOLUMES_MAX, FindingKind, HealthOp, Nature, OpenFinding, Settling};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
+use blkrepl_membership::cluster::pages::Scope;
+use blkrepl_membership::events::NewEvent;
 use blkrepl_raft::boot_time;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Operations;
 use super::status::{ask_others, status, status_within};
-use crate::cluster::Cluster;
-use crate::cluster::lookup::{check_level, find_node, find_volume};
-use crate::cluster::pages::Scope;
-use crate::events::NewEvent;
 
 /// Time between two judgements of the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

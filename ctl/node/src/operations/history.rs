@@ -11,13 +11,12 @@ use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::history::{HistoryView, events_after};
 use blkrepl_cluster::history::{Entry, EntryKind, Report};
 use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::EventLog;
 use blkrepl_raft::SubmitError;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use crate::cluster::Cluster;
-use crate::cluster::lookup::check_level;
-use crate::events::EventLog;
 
 /// Most entries in one report, so that the report fits into a command.
 const REPORT_ENTRIES_MAX: usize = 32;

@@ -10,12 +10,12 @@ use blkrepl_api::hosts::{HEARTBEAT_INTERVAL, HostView, SILENT_AFTER_S};
 use blkrepl_api::request::{HeardHosts, Heartbeat};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::security::{ClientRole, Security};
+use blkrepl_host::sync::lock;
+use blkrepl_membership::cluster::asker::{self, RoleClient};
+use blkrepl_membership::cluster::calls::payload::BeatSender;
+use blkrepl_membership::cluster::calls::{self, Handler};
 
 use super::Operations;
-use crate::cluster::asker::{self, RoleClient};
-use crate::cluster::calls::payload::BeatSender;
-use crate::cluster::calls::{self, Handler};
-use crate::lock;
 
 /// A leader that has taken no heartbeats for so long was paused, or did not lead. It cannot tell who was silent then.
 const GAP_MAX: Duration = Duration::from_secs(3);

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::ClusterOp;
-
-use crate::cluster::Cluster;
+use blkrepl_membership::cluster::Cluster;
 
 pub(crate) async fn set_lease(cluster: &Cluster, ms: u64) -> Result<Done, Refusal> {
     let lease = Duration::from_millis(ms);

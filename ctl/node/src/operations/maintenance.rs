@@ -5,10 +5,10 @@ use blkrepl_api::services::{ServiceState, ServiceView};
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::NewEvent;
 
 use super::Operations;
-use crate::cluster::lookup::check_level;
-use crate::events::NewEvent;
 
 pub(crate) async fn set(ops: &Operations, on: bool) -> Result<Done, Refusal> {
     check_level(&ops.state(), Level::HEALTH, "use maintenance mode")?;

@@ -42,17 +42,17 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
+use blkrepl_membership::events::EventLog;
+use blkrepl_membership::peers::tls::Trust;
 use blkrepl_nbd::Misbehaviour;
+use blkrepl_replicas::exports::attachments::{Attachments, revocation, twins};
+use blkrepl_replicas::volumes::Volumes;
+use blkrepl_replicas::volumes::verify::Verifications;
 
 use crate::backups::jobs::Jobs;
-use crate::cluster::Cluster;
-use crate::cluster::reports::{OwnReplica, OwnReplicas};
-use crate::events::EventLog;
-use crate::exports::attachments::{Attachments, revocation, twins};
 use crate::notify::Notifier;
-use crate::peers::tls::Trust;
-use crate::volumes::Volumes;
-use crate::volumes::verify::Verifications;
 
 /// The parts of the node that the operations use. The fields are private, so the modules above `operations` can use
 /// this struct only to run an operation. A function that needs only the cluster takes a [`Cluster`] instead.
@@ -138,7 +138,7 @@ impl Operations {
             replicas,
             run: Some(self.cluster.incarnation()),
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
-            troubled_devices: crate::lock(&self.cluster.troubled_devices).clone(),
+            troubled_devices: blkrepl_host::sync::lock(&self.cluster.troubled_devices).clone(),
             expired_clients: revocation::expired_clients(&self.attachments),
             shared_certificates: twins::shared_certificates(&self.attachments),
             capacity: Some(self.volumes.capacity()),

@@ -6,11 +6,11 @@ use blkrepl_api::notify::{NO_HOST, OFF};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::notify::{Notice, NoticeKind, NoticeOp, Settings};
 use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::wall_seconds;
 
 use super::Operations;
-use crate::cluster::Cluster;
-use crate::cluster::lookup::check_level;
-use crate::events::wall_seconds;
 use crate::notify::deliver;
 use crate::notify::message::Notification;
 use crate::notify::send::may_use;

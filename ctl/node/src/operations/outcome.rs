@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_core::types::{LogIndex, Member, VolumeId};
+use blkrepl_membership::cluster::calls::Handler;
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::cluster::{Cluster, calls};
 
 use super::Operations;
-use crate::cluster::calls::Handler;
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::cluster::{Cluster, calls};
 
 /// How long to wait for a change of primary to appear in the local cluster state.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,13 +13,13 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_disks::pool;
 use blkrepl_host::config::check_name;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_level, find_node};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::events::NewEvent;
 
 use super::Operations;
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_node};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::events::NewEvent;
 
 /// How long a node may take for a call that runs commands of LVM.
 pub(crate) const POOL_CALL_TIMEOUT: Duration = Duration::from_secs(25);

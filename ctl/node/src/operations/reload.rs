@@ -11,10 +11,10 @@ use blkrepl_host::config::live::{Activities, Changes};
 use blkrepl_host::config::{self, NodeConfig};
 use blkrepl_host::log::levels;
 use blkrepl_host::task;
+use blkrepl_membership::events::NewEvent;
 use tokio::signal::unix::Signal;
 
 use super::Operations;
-use crate::events::NewEvent;
 
 /// How long the disk may take to deliver the file.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);

@@ -8,6 +8,8 @@ use blkrepl_api::request::{SnapshotDelete, VolumeDelete};
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Origin, PointKind};
 
 use super::outcome::done;
@@ -15,8 +17,6 @@ use super::volume::replicas;
 use super::volume::retry::retried;
 use super::volume::users::{CLOSING_TIMEOUT, check_unused};
 use super::{Operations, clone, snapshot};
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::events::NewEvent;
 
 /// Deletes a volume, or retires it if it has snapshots to keep.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Result<Done, Refusal> {

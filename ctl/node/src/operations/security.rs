@@ -13,15 +13,15 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::security::{Owner, SecurityOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{Fingerprint, NodeId};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::Keys;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::events::NewEvent;
 use blkrepl_tls::Key;
 
 use super::Operations;
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::Keys;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::check_level;
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::events::NewEvent;
 
 /// How long to wait for a newly started cluster to reach its feature level and record its keys.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

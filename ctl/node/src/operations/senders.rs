@@ -12,12 +12,12 @@ use blkrepl_api::Refusal;
 use blkrepl_api::hosts::HEARTBEAT_INTERVAL;
 use blkrepl_api::security::SharedCertificate;
 use blkrepl_cluster::ClusterState;
+use blkrepl_host::sync::lock;
+use blkrepl_membership::cluster::calls::payload::{BeatSender, SendersByHost, SharedHosts};
+use blkrepl_membership::cluster::calls::{self, Handler};
 
 use super::Operations;
 use super::hosts::hosts;
-use crate::cluster::calls::payload::{BeatSender, SendersByHost, SharedHosts};
-use crate::cluster::calls::{self, Handler};
-use crate::lock;
 
 /// A sender that is not heard for longer begins again.
 const GAP_MAX: Duration = Duration::from_secs(3);

@@ -9,14 +9,14 @@ use blkrepl_cluster::service::{Service, ServiceOp, base_name};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::check_name;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
 use blkrepl_raft::names::known_ips;
 
 use super::Operations;
 use super::status::partial_status;
-use crate::cluster::Cluster;
-use crate::cluster::lookup::{check_level, find_node, find_volume};
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::NewEvent;
 
 /// The services, unless this node is cut off: its view of them is then out of date.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<ServiceView>, Refusal> {

@@ -22,16 +22,16 @@ use blkrepl_cluster::security::ClientRole;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::task::{self, JoinSet};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::asker::{self, RoleClient};
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::pages::Scope;
+use blkrepl_membership::cluster::reports::OwnReplicas;
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::events::wall_seconds;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Operations;
-use crate::cluster::Cluster;
-use crate::cluster::asker::{self, RoleClient};
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::pages::Scope;
-use crate::cluster::reports::OwnReplicas;
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::events::wall_seconds;
 use foresight::Sight;
 use merge::Gathered;
 

@@ -13,14 +13,14 @@ use blkrepl_api::why::WhyView;
 use blkrepl_cluster::{ClusterState, Level};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::payload::NodeStanding;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{find_node, find_volume};
+use blkrepl_membership::cluster::pages::Scope;
+use blkrepl_membership::cluster::reports::OwnReplicas;
+use blkrepl_membership::cluster::rpc::CallError;
 
 use super::Operations;
-use crate::cluster::calls::payload::NodeStanding;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{find_node, find_volume};
-use crate::cluster::pages::Scope;
-use crate::cluster::reports::OwnReplicas;
-use crate::cluster::rpc::CallError;
 use crate::operations::status::merge::witness_may_be_ahead;
 
 /// How long a node may take to answer. Longer than for `status`: a slow node would otherwise be taken for dead.

@@ -60,9 +60,9 @@ fn each_file_and_each_system_test_is_in_a_row() {
 #[test]
 fn a_new_command_file_a_forgotten_test_and_a_stale_row_are_noticed() {
     let (table, mut files) = table_and_files();
-    files.push("ctl/src/commands/shred.rs".into());
+    files.push("ctl/cli/src/commands/shred.rs".into());
     let found = findings(&table.replace("-> notify", "-> mail"), &files);
-    let names = ["ctl/src/commands/shred.rs", "notify", "mail"];
+    let names = ["ctl/cli/src/commands/shred.rs", "notify", "mail"];
     assert!(
         found.len() == 3 && found.iter().zip(names).all(|(found, name)| found.contains(name)),
         "{found:#?}"

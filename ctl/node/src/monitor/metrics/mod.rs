@@ -14,10 +14,11 @@ mod sheet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
-use crate::events::EventLog;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::events::EventLog;
+use blkrepl_replicas::volumes::Volumes;
+
 use crate::operations::Operations;
-use crate::volumes::Volumes;
 use of_node::EventCounts;
 use of_volumes::StageTotals;
 use sheet::Sheet;

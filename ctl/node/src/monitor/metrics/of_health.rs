@@ -43,9 +43,9 @@ mod tests {
     use blkrepl_cluster::health::{Nature, OpenFinding};
     use blkrepl_cluster::mirrors::Role;
     use blkrepl_cluster::service::Service;
+    use blkrepl_membership::cluster::fixture::{VOLUME, cluster};
 
     use super::*;
-    use crate::cluster::fixture::{VOLUME, cluster};
 
     fn text(state: &ClusterState, is_current: bool) -> String {
         let mut sheet = Sheet::default();

@@ -7,12 +7,12 @@ use blkrepl_api::paths::PathState;
 use blkrepl_api::services::{ServiceState, ServiceView};
 use blkrepl_api::word;
 use blkrepl_cluster::ClusterState;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::reports::OwnReplicas;
+use blkrepl_membership::events::{EVENTS_BATCH_MAX, EventLog};
 use blkrepl_raft::Counts;
 
 use super::sheet::Sheet;
-use crate::cluster::Cluster;
-use crate::cluster::reports::OwnReplicas;
-use crate::events::{EVENTS_BATCH_MAX, EventLog};
 
 const SERVICE_STATES: [ServiceState; 7] = [
     ServiceState::Stopped,

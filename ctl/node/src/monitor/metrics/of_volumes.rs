@@ -12,15 +12,15 @@ use blkrepl_api::{ReplicaState, VolumeView, word};
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::tally::{Durations, Histogram};
 use blkrepl_core::types::{Health, Nanos, ReplicaStatus, Role};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_raft::Counts;
 use blkrepl_reactor::{Meters, boot_time};
+use blkrepl_replicas::volumes::Volumes;
 
 use super::sheet::{Sheet, seconds};
-use crate::cluster::Cluster;
-use crate::cluster::reports::{OwnReplica, OwnReplicas};
-use crate::events::wall_seconds;
 use crate::operations::status::merge::Gathered;
-use crate::volumes::Volumes;
 
 /// A stage of request processing: its labels `stage` and `op`, and its histogram.
 type RequestStage = (&'static str, &'static str, fn(&Meters) -> &Histogram);

@@ -12,11 +12,11 @@ use blkrepl_cluster::plans::{BackupPlan, PlanOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_disks::backup_target::{self, IfTaken};
 use blkrepl_host::tool;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::JobState;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_level, find_group};
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::JobState;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_group};
 use crate::operations::Operations;
 use crate::operations::snapshot::freeze::service_of;
 

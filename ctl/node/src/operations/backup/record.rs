@@ -7,10 +7,10 @@ use blkrepl_cluster::plans::PlanOp;
 use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::VolumeId;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::events::wall_seconds;
 
-use crate::cluster::Cluster;
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::events::wall_seconds;
 use crate::operations::outcome::done;
 
 /// Texts are cut to this many characters, so that the command is not too large. The cluster state keeps fewer.

@@ -12,12 +12,12 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::balance::{Place, Step, even_primaries};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level, NodeKind, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_membership::cluster::lookup::{check_level, find_node};
+use blkrepl_membership::events::NewEvent;
 use tokio::time::Instant;
 
 use super::relocation;
 use super::survey::Survey;
-use crate::cluster::lookup::{check_level, find_node};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::volume::{batch, replicas};
 

@@ -10,9 +10,9 @@ use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusV
 use blkrepl_cluster::balance::Step;
 use blkrepl_cluster::placement::{PlacementOp, Relocation};
 use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
+use blkrepl_membership::events::NewEvent;
 use tokio::time::{Instant, sleep};
 
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 use crate::operations::status::status_of_members;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::VolumeId;
+use blkrepl_replicas::crowd;
 use tokio::time::{Instant, sleep};
 
-use crate::crowd;
 use crate::operations::Operations;
 use crate::operations::volume::handover::do_move;
 

@@ -10,6 +10,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::fill::{CopyJob, Fill};
 use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 use blkrepl_snapshots::PointId;
 use blkrepl_transfer::{copy_of, member_id};
 
@@ -18,7 +19,6 @@ use super::status::partial_status;
 use super::volume::create;
 use super::volume::users::{LEAVING_TIMEOUT, check_unused};
 use super::{Operations, snapshot};
-use crate::cluster::lookup::{check_level, find_volume};
 
 /// Creates a volume, which is a clone if the request names a source.
 pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeCreate) -> Result<Done, Refusal> {

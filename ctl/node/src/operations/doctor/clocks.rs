@@ -7,22 +7,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::facts::{Clock, micros};
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::calls::payload::ClockReading;
+use blkrepl_membership::cluster::{Cluster, calls};
 use blkrepl_raft::boot_time;
 
 use super::ECHO_TIMEOUT;
-use crate::cluster::calls::payload::ClockReading;
-use crate::cluster::{Cluster, calls};
 
 /// Calls per sample. The fastest call is used.
 const CALLS: usize = 3;
 /// Time between the two samples from which the drift is computed.
 const SPAN: Duration = Duration::from_secs(1);
 
-impl ClockReading {
-    pub(super) fn now() -> Self {
-        let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { date_us: micros(date), boot_us: boot_time().0 / 1000 }
-    }
+pub(super) fn read_clocks() -> ClockReading {
+    let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    ClockReading { date_us: micros(date), boot_us: boot_time().0 / 1000 }
 }
 
 /// Another node's clock reading, between this node's readings before and after the call.
@@ -57,13 +55,13 @@ pub(super) async fn compare(cluster: &Cluster, other: NodeId) -> Option<Clock> {
 async fn sample(cluster: &Cluster, other: NodeId) -> Option<Sample> {
     let mut samples = Vec::new();
     for _ in 0..CALLS {
-        let before = ClockReading::now();
+        let before = read_clocks();
         let Ok((theirs, _)) =
             cluster.call(other, calls::DoctorTime { echo: String::new() }, ECHO_TIMEOUT).await
         else {
             break;
         };
-        samples.push(Sample { before, theirs, after: ClockReading::now() });
+        samples.push(Sample { before, theirs, after: read_clocks() });
     }
     samples.into_iter().min_by(|a, b| a.error_us().total_cmp(&b.error_us()))
 }

@@ -12,6 +12,8 @@ use blkrepl_api::facts::{LinkFacts, micros};
 use blkrepl_cluster::{NodeKind, NodeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::machine::EXAMINATION_TIMEOUT;
 use blkrepl_raft::names;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use tokio::net::TcpStream;
@@ -19,9 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::ECHO_TIMEOUT;
-use crate::cluster::{Cluster, calls};
 use crate::operations::Operations;
-use crate::operations::doctor::machine::EXAMINATION_TIMEOUT;
 
 /// TCP handshakes per link. The fastest is used.
 const HANDSHAKES: usize = 5;

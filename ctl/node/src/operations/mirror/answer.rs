@@ -8,11 +8,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_core::types::LineageId;
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_snapshots::{Answer, ChangeSet, Command, Inventory};
 
-use crate::cluster::calls::{self, Handler};
-use crate::lock;
 use crate::operations::Operations;
 use crate::operations::snapshot::{command, own_inventory};
 

@@ -5,10 +5,9 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use blkrepl_cluster::ClusterState;
-
-use crate::cluster::reports::{LinkReport, RecoveryAge};
-use crate::events::wall_seconds;
-use crate::lock;
+use blkrepl_host::sync::lock;
+use blkrepl_membership::cluster::reports::{LinkReport, RecoveryAge};
+use blkrepl_membership::events::wall_seconds;
 
 /// A report for each mirror, by its id, and when this node first saw the mirror's recovery point.
 #[derive(Default)]

@@ -32,10 +32,10 @@ use blkrepl_api::Refusal;
 use blkrepl_api::mirrors::no_such_mirror;
 use blkrepl_cluster::mirrors::{Change, Mirror, MirrorOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
+use blkrepl_membership::cluster::Cluster;
 
 pub(super) use self::answer::PagedChanges;
 pub(super) use self::links::Links;
-use crate::cluster::Cluster;
 
 pub(super) fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Mirror, Refusal> {
     state.mirrors.get(name).ok_or_else(|| no_such_mirror(name, state.mirrors.keys().map(String::as_str)))

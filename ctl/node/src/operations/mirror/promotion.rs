@@ -13,6 +13,9 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::Level;
 use blkrepl_cluster::mirrors::{Change, Mirror, RecoveryPoint, Role};
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_mirror::Site;
 use blkrepl_snapshots::PointId;
 
@@ -20,9 +23,6 @@ use super::roles::{already, carry_out, in_switch, view_of, wrong_role};
 use super::site::NodeSite;
 use super::states::{keep, whole_states};
 use super::{find, volumes_of};
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::lookup::check_level;
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 use crate::operations::snapshot::{lost_in_store, on_all, snapshots_of};
 

@@ -12,13 +12,13 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::{Change, Mirror, Role};
 use blkrepl_cluster::service::base_name;
 use blkrepl_cluster::{ClusterState, Level};
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::lookup::check_level;
 use blkrepl_mirror::Site;
 
 use super::site::{NodeSite, given_up_name};
 use super::states::{free_name, keep, whole_states};
 use super::{changing, commit, find, volumes_of};
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
 use crate::operations::snapshot::on_all;
 use crate::operations::status::partial_status;

@@ -15,6 +15,10 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Pairing, Role};
 use blkrepl_core::types::{Fingerprint, NodeId};
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::pages::Scope;
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
+use blkrepl_membership::peers::tls::enrol::{self, FarCaller};
 use blkrepl_mirror::{Knock, Release, Trouble, TroubleKind};
 use blkrepl_raft::names;
 use blkrepl_tls::TlsStream;
@@ -24,11 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::link::TcpLink;
 use super::site::NodeSite;
-use crate::cluster::pages::Scope;
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::events::NewEvent;
 use crate::operations::Operations;
-use crate::peers::tls::enrol::{self, FarCaller};
 
 /// How long one address may take to connect.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);

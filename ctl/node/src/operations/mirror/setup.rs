@@ -12,13 +12,13 @@ use blkrepl_cluster::mirrors::{Adjustment, Change, Dials, FarSite, Mirror, Mirro
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, User, VolumeRecord};
 use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::lookup::{check_level, find_group, find_volume};
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
 
 use super::roles::view_of;
 use super::states::keep_content;
 use super::{changing, commit, find, volumes_of};
-use crate::cluster::lookup::{check_level, find_group, find_volume};
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 use crate::operations::snapshot::reserve_missing_space;
 use crate::operations::volume::users::{CLOSING_TIMEOUT, check_unused};

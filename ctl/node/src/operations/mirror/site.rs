@@ -20,6 +20,10 @@ use blkrepl_core::types::VolumeId;
 use blkrepl_core::wire::Run;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_mirror::{
     Access, BLOCK_LEN, Cut, FarFinding, HeldPoint, Keeps, Points, Report, Result, Site, Trouble, TroubleKind,
     VolumePoints,
@@ -29,10 +33,6 @@ use blkrepl_snapshots::{ChangeSet, ListedPoint, Origin, PointId, PointKind};
 use super::provide::provide;
 use super::states::free_name;
 use super::volume::{NbdVolume, Primary};
-use crate::cluster::calls;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 use crate::operations::failover::RETRY_INTERVAL;
 use crate::operations::snapshot::primary::{FAILOVER_TIMEOUT, call};

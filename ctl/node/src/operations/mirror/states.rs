@@ -8,11 +8,11 @@ use blkrepl_api::snapshots::{PointView, dated_name};
 use blkrepl_cluster::mirrors::{Mirror, RecoveryPoint};
 use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_snapshots::{Origin, PointId, PointKind};
 
 use super::volumes_of;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 use crate::operations::snapshot::{make, on_all, snapshots_of};
 

@@ -7,11 +7,11 @@ use blkrepl_api::request::MirrorVerify;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::mirrors::{Change, Comparison};
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::wall_seconds;
 
 use super::find;
 use super::roles::{already, carry_out, view_of, wrong_role};
-use crate::cluster::lookup::check_level;
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 
 pub(crate) async fn verify(ops: &Arc<Operations>, request: &MirrorVerify) -> Result<Done, Refusal> {

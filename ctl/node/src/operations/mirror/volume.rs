@@ -11,9 +11,9 @@ use blkrepl_device::locator::target_of;
 use blkrepl_mirror::{Access, BLOCK_LEN, Trouble, TroubleKind, Volume};
 use blkrepl_nbd::{ClientOptions, Membership, NbdClient, NbdErrno, NbdError, Request, ServerAddress};
 use blkrepl_reactor::ClientSession;
+use blkrepl_replicas::exports::attachments::standby::MIRROR_SESSION;
 use blkrepl_tls::Purpose;
 
-use crate::exports::attachments::standby::MIRROR_SESSION;
 use crate::operations::Operations;
 
 const OPTIONS: ClientOptions =

@@ -8,9 +8,9 @@ use blkrepl_api::health::what_stops;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Duty, NodeKind, VolumeRecord};
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::events::NewEvent;
 
-use crate::cluster::lookup::find_node;
-use crate::events::NewEvent;
 use crate::operations::status::{status, status_within};
 use crate::operations::volume::{batch, replicas};
 use crate::operations::{Operations, services};

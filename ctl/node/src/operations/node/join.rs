@@ -10,17 +10,17 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind, NodeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_level, find_node};
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::events::{NewEvent, wall_seconds};
+use blkrepl_membership::peers::tls::enrol::Newcomer;
 use blkrepl_raft::join::{Contact, Token, bound_key_of, key_of};
 use blkrepl_tls::PublicKey;
 
 use super::remove::meaning;
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_node};
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::events::{NewEvent, wall_seconds};
 use crate::operations::{Operations, security};
-use crate::peers::tls::enrol::Newcomer;
 
 /// The default validity of a join token, in seconds.
 const TOKEN_SECONDS: u64 = 3600;

@@ -8,11 +8,11 @@ use blkrepl_api::request::{NodeRemove, NodeReplace};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, VolumeRecord};
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
 
-use crate::cluster::Cluster;
-use crate::cluster::lookup::find_node;
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::events::NewEvent;
 use crate::operations::status::partial_status;
 use crate::operations::volume::batch;
 use crate::operations::volume::removal::{self, RemovalOptions};

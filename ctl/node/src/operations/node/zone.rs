@@ -4,9 +4,8 @@ use blkrepl_api::request::NodeSet;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::placement::PlacementOp;
 use blkrepl_cluster::{ClusterOp, Level};
-
-use crate::cluster::Cluster;
-use crate::cluster::lookup::{check_level, find_node};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::lookup::{check_level, find_node};
 
 pub(crate) async fn set(cluster: &Cluster, NodeSet { nodes, zone }: &NodeSet) -> Result<Done, Refusal> {
     let state = cluster.state();

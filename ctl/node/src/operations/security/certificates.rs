@@ -11,13 +11,13 @@ use blkrepl_api::security::ClientFiles;
 use blkrepl_api::{Done, Refusal, RefusalKind, remote};
 use blkrepl_cluster::security::{Access, ClientRecord, ClientRole, Issuer, SecurityOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_membership::cluster::asker;
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::events::wall_seconds;
 use blkrepl_tls::{Key, PublicKey, Subject};
 
 use super::confirm::confirm;
 use super::{check_key_unused, failed, secured};
-use crate::cluster::asker;
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::events::wall_seconds;
 use crate::operations::Operations;
 
 /// Longest life of a client's certificate that can be asked for, in seconds.

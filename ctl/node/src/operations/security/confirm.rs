@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use blkrepl_api::Refusal;
 use blkrepl_cluster::VolumeRecord;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::CallError;
+use blkrepl_replicas::exports::attachments::revocation::enforce;
 
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::CallError;
-use crate::exports::attachments::revocation::enforce;
 use crate::operations::Operations;
 
 /// How long a primary may take. The revocation is committed, so a slow primary only adds a note to the reply.

@@ -11,14 +11,14 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::security::{Security, SecurityOp};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::events::{NewEvent, wall_seconds};
 use blkrepl_tls::Key;
 
 use super::confirm::confirm;
 use super::{absent, all_keys, failed, secured, settled};
-use crate::cluster::lookup::check_level;
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::cluster::{Cluster, calls};
-use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 
 /// Replaces the certificate authority. `force`: do so even if clients still have certificates of the old authority.

@@ -9,15 +9,15 @@ use base64::prelude::BASE64_STANDARD;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::RecoveryPoint;
 use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, BlockIndex, VolumeId};
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_replicas::exports::attachments::rollback;
 use blkrepl_snapshots::{Answer, Command, Inventory, Origin, PointId, SnapshotError};
 use tokio::sync::oneshot;
 
 use super::standby::mirror_point_name;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::calls::{self, Handler};
-use crate::exports::attachments::rollback;
-use crate::lock;
 use crate::operations::Operations;
 
 /// How long the volume's thread may take for a command. Shorter than the timeout of the call.

@@ -9,6 +9,8 @@ use blkrepl_api::snapshots::text;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::lookup::{check_level, check_open};
+use blkrepl_membership::events::{NewEvent, wall_seconds};
 use blkrepl_snapshots::{NewPoint, Origin, PointId};
 
 use super::cut::{cut, settle};
@@ -18,8 +20,6 @@ use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
 use super::primary::FAILOVER_TIMEOUT;
 use super::standby::keep_recovery;
-use crate::cluster::lookup::{check_level, check_open};
-use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 use crate::operations::failover::{RETRY_INTERVAL, may_pass};
 use crate::operations::outcome::done;

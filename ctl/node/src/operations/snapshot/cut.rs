@@ -6,11 +6,11 @@ use std::time::Duration;
 use blkrepl_api::Refusal;
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::{Cluster, calls};
 use blkrepl_snapshots::NewPoint;
 
 use super::primary::call_each;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::{Cluster, calls};
 use crate::operations::failover::may_pass;
 
 /// Empties the caches of the volumes' disks, so that the first writes after a cut need not wait for that. Fails for a

@@ -9,14 +9,14 @@ use blkrepl_api::snapshots::check_one_instant;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{User, VolumeRecord};
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Origin, PointId};
 
 use super::find_volumes;
 use super::list::snapshots_of;
 use super::primary::{FAILOVER_TIMEOUT, call_each};
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::{Cluster, calls};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 use crate::operations::volume::readers::end_activations;

@@ -13,13 +13,13 @@ use blkrepl_core::types::NodeId;
 use blkrepl_host::node_dir::holder;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_supervisor::exchange::{Exchange, FreezeAnswer, FreezeStep, LOCK_FILE};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::calls::{self, Handler};
 use crate::operations::Operations;
 
 /// How long a supervisor may take for one step. A first step that fails runs both hooks.

@@ -9,11 +9,11 @@ use blkrepl_api::snapshots::{ChangedView, SnapshotsView, UnknownSnapshots, Volum
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::cluster::{Cluster, asker, calls};
 use blkrepl_snapshots::{Inventory, PointId};
 
 use super::primary::{FAILOVER_TIMEOUT, call, call_each};
-use crate::cluster::lookup::find_volume;
-use crate::cluster::{Cluster, asker, calls};
 use crate::operations::Operations;
 
 /// How long the list of one volume waits for the other volumes of its groups.

@@ -19,6 +19,7 @@ mod standby;
 use blkrepl_api::Refusal;
 use blkrepl_api::snapshots::{check_point_name, check_volumes};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 
 pub(super) use self::answer::{Holds, command, list as own_inventory};
 pub(crate) use self::create::create;
@@ -31,7 +32,6 @@ pub(crate) use self::pin::pin;
 pub(super) use self::primary::on_all;
 pub(crate) use self::rollback::rollback;
 pub(super) use self::standby::mirror_point_name;
-use crate::cluster::lookup::{check_level, find_volume};
 
 /// Checks the names of a request about a point, and looks up its volumes.
 fn find_volumes<'a>(

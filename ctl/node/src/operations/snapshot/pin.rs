@@ -7,14 +7,14 @@ use blkrepl_api::request::SnapshotPin;
 use blkrepl_api::snapshots::check_one_instant;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::Level;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::Origin;
 
 use super::find_volumes;
 use super::list::snapshots_of;
 use super::primary::on_all;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::lookup::check_level;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

@@ -7,11 +7,11 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::cluster::calls::{self, Call};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::cluster::calls::{self, Call};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::operations::{Operations, failover};
 
 /// How long a step of an operation is repeated while a volume's primary changes or is busy. Three such steps fit into

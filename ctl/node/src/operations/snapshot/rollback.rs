@@ -10,12 +10,12 @@ use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_in
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, User};
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
+use blkrepl_membership::events::NewEvent;
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
 use super::primary::on_all;
-use crate::cluster::calls::payload::SnapshotStep;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

@@ -7,12 +7,12 @@ use blkrepl_api::request::SnapshotSchedule;
 use blkrepl_api::schedules::ScheduleView;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, SCHEDULED_MAX, Schedule, ScheduleOp, VolumeRecord};
+use blkrepl_membership::cluster::lookup::{check_level, find_group, find_volume};
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::POINTS_MAX;
 
 use super::create::reserve_missing_space;
 use super::freeze::service_of;
-use crate::cluster::lookup::{check_level, find_group, find_volume};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

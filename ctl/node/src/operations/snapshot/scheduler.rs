@@ -15,13 +15,13 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Retention, Schedule, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Origin, Point, PointId, PointKind};
 use tokio::time::sleep;
 
 use super::create::create;
 use super::delete::remove;
 use super::list::inventory;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 
 /// Time between two looks at the clock.

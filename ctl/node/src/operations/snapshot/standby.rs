@@ -8,12 +8,12 @@ use blkrepl_api::snapshots::dated_name;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
+use blkrepl_membership::cluster::calls::payload::SnapshotStep;
 use blkrepl_snapshots::{Origin, PointId};
 
 use super::delete::remove;
 use super::list::snapshots_of;
 use super::primary::on_all;
-use crate::cluster::calls::payload::SnapshotStep;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

@@ -8,9 +8,8 @@ use blkrepl_cluster::forecast::Scene;
 use blkrepl_cluster::health::Losses;
 use blkrepl_cluster::{ClusterState, NodeReport, Reports, VolumeReport};
 use blkrepl_core::types::{Health, Incarnation, Member, NodeId, ReplicaReport, VolumeId};
+use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
 use tokio::sync::{Mutex, oneshot};
-
-use crate::cluster::reports::{OwnReplica, OwnReplicas};
 
 /// What a node has said of itself: its id, its incarnation and whether it has a lease, if known, and its replicas.
 pub(crate) type Said<'a> = (NodeId, Option<Incarnation>, Option<bool>, &'a OwnReplicas);
@@ -89,8 +88,9 @@ impl Foresight {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_membership::cluster::fixture::{cluster, own};
+
     use super::*;
-    use crate::cluster::fixture::{cluster, own};
 
     #[tokio::test]
     async fn the_forecast_is_kept_until_an_input_changes_and_a_node_without_a_lease_takes_nothing_over() {

@@ -22,9 +22,9 @@ use blkrepl_cluster::security::Security;
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::LocatedReplica;
+use blkrepl_membership::cluster::reports::OwnReplicas;
 
 use super::mirrors;
-use crate::cluster::reports::OwnReplicas;
 
 /// The input of one `status` reply: the cluster state and the nodes' reports.
 pub(crate) struct Gathered<'a> {
@@ -362,11 +362,11 @@ mod tests {
     use blkrepl_api::Traffic;
     use blkrepl_api::protection::PointsSummary;
     use blkrepl_core::types::{Incarnation, ResyncProgress, Store};
+    use blkrepl_membership::cluster::fixture::{VOLUME, cluster, member, own};
+    use blkrepl_membership::cluster::reports::OwnReplica;
     use blkrepl_snapshots::Rollback;
 
     use super::*;
-    use crate::cluster::fixture::{VOLUME, cluster, member, own};
-    use crate::cluster::reports::OwnReplica;
 
     fn view(state: &ClusterState, me: u64, answers: Vec<(u64, OwnReplicas)>) -> StatusView {
         let answers = answers.into_iter().map(|(n, a)| (NodeId(n), a)).collect();

@@ -11,10 +11,10 @@ use blkrepl_api::mirrors::{
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Outline, OutlinedService, Role, VolumeKey};
 use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::reports::{LinkReport, OwnReplicas};
 use blkrepl_mirror::{Report, Trouble, TroubleKind};
 
 use self::services::Sites;
-use crate::cluster::reports::{LinkReport, OwnReplicas};
 
 /// All mirrors. `now` is in seconds since 1970.
 pub(super) fn all(

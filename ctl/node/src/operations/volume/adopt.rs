@@ -23,15 +23,15 @@ use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId};
 use blkrepl_disks::drbd::{Relation, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
+use blkrepl_membership::cluster::calls::payload::Location;
+use blkrepl_membership::cluster::calls::{self, Call};
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::events::NewEvent;
 
 use super::begin::{Begun, Described, begin};
 use super::locations::Wish;
 use super::{create, reservation, spec};
-use crate::cluster::calls::payload::Location;
-use crate::cluster::calls::{self, Call};
-use crate::cluster::lookup::find_node;
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{done, with_service_note};
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::ClusterState;
+use blkrepl_replicas::crowd;
 use tokio::time::Instant;
-
-use crate::crowd;
 
 /// A cluster with many volumes works on at least so many in each step.
 const BATCH_MIN: usize = 64;

@@ -10,11 +10,11 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
 use blkrepl_core::types::{Member, NodeId, VolumeSettings};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_host::config::check_name;
+use blkrepl_membership::cluster::asker;
+use blkrepl_membership::cluster::lookup::check_level;
 
 use super::spec;
 use super::turns::Turn;
-use crate::cluster::asker;
-use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
 use crate::operations::status::partial_status;

@@ -6,12 +6,12 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::grants::GrantOp;
 use blkrepl_cluster::{CLIENT_LEN_MAX, ClusterOp, VolumeRecord};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::find_volume;
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

@@ -31,21 +31,21 @@ use blkrepl_disks::pool::{LocatedReplica, Provided};
 use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::asker;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::descriptors;
+use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::volumes::Opening;
 
 use super::begin::{Begun, Described, begin};
 use super::locations::{self, Wish};
 use super::reservation::{self, Plan};
 use super::room;
-use crate::cluster::asker;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::find_node;
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::descriptors;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
 use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
-use crate::volumes::Opening;
 
 /// How long a new volume may take until it is served.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use blkrepl_api::request::VolumeFill;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 
 use super::room;
 use super::users::{CLOSING_TIMEOUT, check_unused};
-use crate::cluster::lookup::{check_level, find_volume};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

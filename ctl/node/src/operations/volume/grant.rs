@@ -9,13 +9,13 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::grants::{GrantOp, Grants};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{LogIndex, VolumeId};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::exports::attachments::grants::fence;
+use blkrepl_replicas::exports::client_host::named_host;
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::events::NewEvent;
-use crate::exports::attachments::grants::fence;
-use crate::exports::client_host::named_host;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
 

@@ -8,14 +8,14 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::HANDOVER_TIMEOUT;
 use blkrepl_core::types::{Member, NodeId, VolumeId};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Call, Handler};
+use blkrepl_membership::cluster::lookup::{find_node, find_volume};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::exports::attachments::sweep::end_left_of;
 use tokio::sync::oneshot;
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Call, Handler};
-use crate::cluster::lookup::{find_node, find_volume};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::events::NewEvent;
-use crate::exports::attachments::sweep::end_left_of;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 

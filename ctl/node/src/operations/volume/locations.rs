@@ -7,8 +7,7 @@ use blkrepl_api::{NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level};
 use blkrepl_core::types::{NodeId, VolumeId};
-
-use crate::cluster::lookup::{check_level, find_node, find_volume};
+use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
 
 /// What an operator has said about the location of a replica.
 #[derive(Clone, Copy, Default)]

@@ -10,11 +10,11 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
+use blkrepl_membership::cluster::lookup::check_level;
+use blkrepl_replicas::exports::client_host::named_host;
 
 use super::locations::Wish;
 use super::room::check_booking;
-use crate::cluster::lookup::check_level;
-use crate::exports::client_host::named_host;
 use crate::operations::{Operations, pools};
 
 /// Two nodes have equal room if they differ by less than this part of a disk.
@@ -179,9 +179,9 @@ fn data_nodes(state: &ClusterState) -> impl Iterator<Item = NodeId> {
 #[cfg(test)]
 mod tests {
     use blkrepl_cluster::pools::Backing;
+    use blkrepl_membership::cluster::fixture::cluster;
 
     use super::*;
-    use crate::cluster::fixture::cluster;
 
     #[test]
     fn nodes_rank_by_unpromised_room_and_at_equal_room_by_their_replicas() {

@@ -9,15 +9,15 @@ use blkrepl_api::{Done, Refusal, RefusalKind, size};
 use blkrepl_cluster::{ClusterOp, VolumeRecord};
 use blkrepl_core::types::LineageId;
 use blkrepl_host::random::random_id;
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::volumes::Opening;
 
 use super::handover::do_move;
 use super::ways::{self, Way};
-use crate::cluster::lookup::find_volume;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown, wait_served, with_service_note};
 use crate::operations::status::partial_status;
-use crate::volumes::Opening;
 
 /// The end of the message for a replica that has not failed, but does not run yet.
 const NOT_OPEN: &str = "is not open yet; try again once `blkrepl status` shows a Raft leader";

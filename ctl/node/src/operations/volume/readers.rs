@@ -8,15 +8,15 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::activated::exports;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::ReadingHosts;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 use blkrepl_nbd::split_export;
 use blkrepl_snapshots::PointId;
 
 use super::users::used_by;
 use super::vacate::{DEACTIVATE_TIMEOUT, PROBE_TIMEOUT, run_outside};
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::ReadingHosts;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::operations::{Operations, failover};
 
 /// How long a deletion waits for a primary that knows its readers.

@@ -13,15 +13,15 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Rebuild;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_membership::cluster::calls;
+use blkrepl_membership::cluster::pages::Scope;
+use blkrepl_membership::events::NewEvent;
 
 use super::locations::Wish;
 use super::placement::Measured;
 use super::removal::{self, RemovalOptions};
 use super::replicas::{self, Placing};
 use super::room;
-use crate::cluster::calls;
-use crate::cluster::pages::Scope;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::is_served;
 
@@ -180,9 +180,9 @@ async fn take(
 #[cfg(test)]
 mod tests {
     use blkrepl_core::types::{ConfiguredReplica, Member};
+    use blkrepl_membership::cluster::fixture::record;
 
     use super::*;
-    use crate::cluster::fixture::record;
 
     #[test]
     fn the_copy_stays_that_is_in_sync_first() {

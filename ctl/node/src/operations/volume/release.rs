@@ -17,15 +17,15 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind, VolumeRecord};
 use blkrepl_core::types::{NodeId, Reign, ReplicaStatus, VolumeId};
 use blkrepl_disks::drbd::{DiskOwner, Parting};
+use blkrepl_membership::cluster::calls::payload::Remains;
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::events::NewEvent;
 use tokio::time::Instant;
 
 use super::handover::demote;
 use super::users::{LEAVING_TIMEOUT, check_unused};
-use crate::cluster::calls::payload::Remains;
-use crate::cluster::lookup::find_volume;
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::cluster::{Cluster, calls};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
 
@@ -317,8 +317,9 @@ fn check_in_sync(state: &ClusterState, record: &VolumeRecord) -> Result<(), Refu
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_membership::cluster::fixture::record;
+
     use super::*;
-    use crate::cluster::fixture::record;
 
     fn parting(reign: u64) -> Parting {
         Parting { generation: 8, reign: Reign(reign), nodes: vec![NodeId(1), NodeId(2)] }
@@ -361,7 +362,7 @@ mod tests {
     fn replicas_that_a_new_primary_still_compares_are_not_equal() {
         let mut volume = record();
         let status = |change: fn(&mut ReplicaStatus)| {
-            let mut status = crate::cluster::fixture::replica_status(true);
+            let mut status = blkrepl_membership::cluster::fixture::replica_status(true);
             status.epoch = record().epoch;
             status.reign = record().reign;
             status.intent_regions = 3;

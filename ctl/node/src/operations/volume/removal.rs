@@ -8,11 +8,11 @@ use blkrepl_api::verify::{FlawWord, RunState, date};
 use blkrepl_api::{Refusal, RefusalKind, ReplicaState, ReplicaView, VolumeView, size, when};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, STATUS_CALL_TIMEOUT};
+use blkrepl_membership::cluster::{Cluster, calls};
 use blkrepl_snapshots::PointKind;
 
 use super::{stored, verify};
-use crate::cluster::rpc::{CALL_TIMEOUT, STATUS_CALL_TIMEOUT};
-use crate::cluster::{Cluster, calls};
 use crate::operations::Operations;
 use crate::operations::status::status_of_members;
 

@@ -7,10 +7,10 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_host::config::check_name;
+use blkrepl_membership::cluster::lookup::{check_level, find_volume, renamed_from};
+use blkrepl_membership::events::NewEvent;
 
 use super::users::{CLOSING_TIMEOUT, check_unused};
-use crate::cluster::lookup::{check_level, find_volume, renamed_from};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

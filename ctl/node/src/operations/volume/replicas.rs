@@ -13,6 +13,11 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
+use blkrepl_membership::cluster::lookup::{find_node, find_volume};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use blkrepl_membership::cluster::{Cluster, calls};
+use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::volumes::OldCopy;
 
 use super::batch;
 use super::handover::{begin_at_primary, do_move};
@@ -20,14 +25,9 @@ use super::locations::{self, Wish};
 use super::removal::{self, RemovalOptions};
 use super::users::{let_holder_leave, used_by};
 use super::{create, room, stored};
-use crate::cluster::lookup::{find_node, find_volume};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::cluster::{Cluster, calls};
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
 use crate::operations::status::{partial_status, status};
-use crate::volumes::OldCopy;
 
 /// How long a volume may be unserved, or its primary busy with another change, before that is reported to the caller.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -638,8 +638,9 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_membership::cluster::fixture::{VOLUME, cluster};
+
     use super::*;
-    use crate::cluster::fixture::{VOLUME, cluster};
 
     #[test]
     fn the_advice_after_a_loss_names_a_member_that_has_restarted() {

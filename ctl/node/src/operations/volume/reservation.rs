@@ -12,13 +12,13 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::pools::PoolOp;
 use blkrepl_core::types::{LogIndex, NodeId, VolumeId};
 use blkrepl_disks::files::NewVolume;
+use blkrepl_host::sync::lock;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 
 use super::begin::Described;
 use super::room::{Claims, SumsClaims};
 use super::turns::Turns;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::lock;
 use crate::operations::{Operations, pools};
 
 /// How long one request waits for the first replica's logical volume. The caller then repeats the request.

@@ -25,14 +25,14 @@ use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_disks::pool::LocatedReplica;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::{Growing, Obstacle, ResizeStep};
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_level, check_open, find_volume};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
 
 use super::snapshot_space;
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::{Growing, Obstacle, ResizeStep};
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, check_open, find_volume};
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
@@ -434,9 +434,9 @@ impl Handler<calls::Grow> for Operations {
 mod tests {
     use blkrepl_core::types::Incarnation;
     use blkrepl_core::types::Member;
+    use blkrepl_membership::cluster::fixture::record;
 
     use super::*;
-    use crate::cluster::fixture::record;
 
     /// The answers of the nodes n1 and n2 to one step of a resize.
     fn answers(

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use blkrepl_api::Refusal;
+use blkrepl_membership::cluster::calls::{self, Handler};
 
-use crate::cluster::calls::{self, Handler};
 use crate::operations::Operations;
 
 impl Handler<calls::ResyncRoom> for Operations {

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterState;
-
-use crate::cluster::Cluster;
+use blkrepl_membership::cluster::Cluster;
 
 /// Limit of tries. Changes of a volume come in bursts of a few.
 const TRIES_MAX: usize = 8;

@@ -13,11 +13,11 @@ use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
+use blkrepl_host::sync::lock;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::lock;
 use crate::operations::Operations;
 
 /// How long a claim waits for its replica to appear in the cluster state.

@@ -9,10 +9,10 @@ use blkrepl_api::security::grants;
 use blkrepl_api::{Done, OptionsView, Refusal, RefusalKind, SettingsView, SharingWord, VolumeSpec, labels};
 use blkrepl_cluster::mirrors::OFFER_LABEL;
 use blkrepl_cluster::{ClusterOp, VolumeRecord};
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::events::NewEvent;
 
 use super::{clients, spec};
-use crate::cluster::lookup::find_volume;
-use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 use crate::operations::security::confirm::confirm;

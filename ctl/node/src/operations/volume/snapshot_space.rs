@@ -18,14 +18,14 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
 use blkrepl_core::types::{Geometry, Member, NodeId, STORE_UNIT, Store, VolumeId};
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls;
+use blkrepl_membership::cluster::calls::payload::SpaceStep;
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Inventory, PointKind, STORE_SIZE_MIN};
 
 use super::retry::retried;
-use crate::cluster::calls;
-use crate::cluster::calls::payload::SpaceStep;
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::events::NewEvent;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 use crate::operations::{Operations, pools};
 pub(crate) use growth::{grow_on_wish, set_limit};
@@ -379,10 +379,10 @@ fn loss(name: &str, inventory: Option<&Inventory>) -> Result<String, Refusal> {
 #[cfg(test)]
 mod tests {
     use blkrepl_core::types::Epoch;
+    use blkrepl_membership::cluster::fixture::record;
     use blkrepl_snapshots::Rollback;
 
     use super::*;
-    use crate::cluster::fixture::record;
 
     #[test]
     fn the_usual_space_is_a_fiftieth_and_more_for_a_small_volume() {

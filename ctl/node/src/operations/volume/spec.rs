@@ -7,8 +7,8 @@ use blkrepl_cluster::mirrors::{Mirror, OFFER_LABEL};
 use blkrepl_cluster::security::SecurityOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::VolumeId;
+use blkrepl_membership::cluster::lookup::check_level;
 
-use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
 use crate::operations::security::certificates;
 

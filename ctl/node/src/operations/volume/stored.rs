@@ -8,12 +8,12 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::NodeId;
 use blkrepl_disks::files::is_block_device;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::Stored;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
 use blkrepl_storage::holds_nothing;
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::Stored;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::operations::Operations;
 
 /// How the in-sync replicas are stored, for the nodes that answer.

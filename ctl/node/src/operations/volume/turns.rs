@@ -12,13 +12,13 @@ use blkrepl_api::request::VolumeCreate;
 use blkrepl_cluster::Level;
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_host::random::random_id;
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::payload::{Granted, TurnWish};
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 
 use super::placement::{Measured, Promise};
-use crate::cluster::calls::payload::{Granted, TurnWish};
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
-use crate::lock;
 use crate::operations::{Operations, pools};
 
 /// How many volumes the cluster creates at one time, which is fewer than it keeps reservations. Further requests wait.

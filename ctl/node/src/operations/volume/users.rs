@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Refused, User, VolumeRecord};
 use blkrepl_core::types::VolumeId;
-
-use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::cluster::{Cluster, calls};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_membership::cluster::{Cluster, calls};
 
 /// How long to wait for the attachment of a client that has just left to end.
 pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(8);

@@ -12,13 +12,13 @@ use blkrepl_cluster::grants::GrantOp;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::activated::Marks;
 use blkrepl_host::{task, tool, unconfined};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_membership::cluster::rpc::CallError;
 use tokio::time::{sleep, timeout};
 
 use super::grant;
-use crate::cluster::Cluster;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::find_volume;
-use crate::cluster::rpc::CallError;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 

@@ -17,18 +17,19 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::task;
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::{Allocation, VerifyRecord};
+use blkrepl_membership::cluster::calls::{self, Call, Handler};
+use blkrepl_membership::cluster::lookup::{check_open, find_node, find_volume};
+use blkrepl_membership::cluster::rpc::CallError;
+use blkrepl_membership::events::{NewEvent, wall_seconds};
+use blkrepl_replicas::volumes::verify::allocation;
+use blkrepl_replicas::volumes::verify::record::{self, VolumeLayout, next_run};
 use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
 use super::handover::move_to;
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::{Allocation, VerifyRecord};
-use crate::cluster::calls::{self, Call, Handler};
-use crate::cluster::lookup::{check_open, find_node, find_volume};
-use crate::cluster::rpc::CallError;
-use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
-use crate::volumes::verify::record::{VolumeLayout, next_run};
 
 /// Timeout for a call that fetches or stores a verification record, or scans a replica for holes.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -228,7 +229,7 @@ impl Handler<calls::VerifyAllocation> for Operations {
         }
         let path = self.volumes.place(volume).paths().data.clone();
         let geometry = volume.geometry;
-        let found = task::spawn_blocking(move || Allocation::of(&path, geometry, call.from)).await;
+        let found = task::spawn_blocking(move || allocation::scan(&path, geometry, call.from)).await;
         found.map_err(Refusal::failed)
     }
 }
@@ -323,7 +324,7 @@ fn change(ops: &Operations, volume: &VolumeRecord, before: Option<&VerifyRecord>
         RunState::Stopped => Some(NewEvent::new(EventKind::VerifyStopped, run.line())),
         RunState::Finished => Some(NewEvent::new(EventKind::Verified, run.line())),
     };
-    if ops.verifications.take(VerifyRecord::after(before, volume.id, volume.reign.0, run))
+    if ops.verifications.take(record::successor(before, volume.id, volume.reign.0, run))
         && let Some(event) = event
     {
         let data = json!(found).as_object().cloned().unwrap_or_default();

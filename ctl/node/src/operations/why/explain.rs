@@ -12,11 +12,11 @@ use blkrepl_cluster::forecast::{Forecast, Scene};
 use blkrepl_cluster::service::Service;
 use blkrepl_cluster::{ClusterState, NodeKind, VolumeRecord, VolumeReport};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
+use blkrepl_membership::cluster::calls::payload::NodeStanding;
+use blkrepl_membership::cluster::reports::OwnReplica;
 
 use super::super::status::foresight::{Sight, report_of};
 use super::super::volume::ways::{Way, continues};
-use crate::cluster::calls::payload::NodeStanding;
-use crate::cluster::reports::OwnReplica;
 
 /// The input of an explanation: the cluster as the asked node sees it, and each node's report.
 pub(super) struct Case {
@@ -351,9 +351,9 @@ mod tests {
     use blkrepl_api::fixture::mirror_record;
     use blkrepl_api::why::render;
     use blkrepl_cluster::mirrors::Role;
+    use blkrepl_membership::cluster::fixture::{VOLUME, cluster};
 
     use super::*;
-    use crate::cluster::fixture::{VOLUME, cluster};
 
     #[test]
     fn the_answer_says_what_a_mirror_means_for_the_volume() {

@@ -11,11 +11,11 @@ use blkrepl_disks::files::{self, NewVolume, Place, given};
 use blkrepl_disks::inspect::{self, Inspection};
 use blkrepl_disks::size::{self, AdoptedSize};
 use blkrepl_disks::{boot_mounts, file_users, orphan_files};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::Location;
+use blkrepl_membership::cluster::calls::{self, Handler};
 
 use super::hashes;
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::Location;
-use crate::cluster::calls::{self, Handler};
 use crate::operations::Operations;
 
 impl Handler<calls::AdoptMeasure> for Operations {

@@ -9,12 +9,12 @@ use blkrepl_core::types::{LogIndex, VolumeId};
 use blkrepl_disks::drbd::{self, DiskOwner, Parting};
 use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbours};
+use blkrepl_membership::cluster::Cluster;
+use blkrepl_membership::cluster::calls::payload::Remains;
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 use blkrepl_storage::{Expected, NodeKnowledge};
 
-use crate::cluster::Cluster;
-use crate::cluster::calls::payload::Remains;
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::operations::Operations;
 use crate::operations::volume::adopt::disk::clear_creation;
 use crate::operations::volume::settings::bad_blocks_text;

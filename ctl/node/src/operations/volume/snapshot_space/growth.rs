@@ -10,15 +10,15 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
 use blkrepl_core::types::{STORE_UNIT, VolumeId};
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::payload::SpaceStep;
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Command, RoomNeed, RoomWish, STORE_SIZE_MIN};
 
 use super::reports::Reports;
 use super::{changed, prepare_or_cancel, size_of, whole_size};
-use crate::cluster::calls::payload::SpaceStep;
-use crate::cluster::lookup::{check_level, find_volume};
-use crate::events::NewEvent;
-use crate::lock;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
@@ -162,8 +162,9 @@ pub(crate) async fn set_limit(ops: &Arc<Operations>, request: &SnapshotLimit) ->
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_membership::cluster::fixture::record;
+
     use super::*;
-    use crate::cluster::fixture::record;
 
     #[test]
     fn a_transfer_passes_the_limit_only_as_far_as_its_last_whole_state_could() {

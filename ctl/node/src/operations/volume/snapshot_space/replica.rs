@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::Refusal;
 use blkrepl_core::types::{Store, VolumeId};
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
+use blkrepl_membership::cluster::calls::payload::{Obstacle, SpaceReport, SpaceStep};
+use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_reactor::VolumeHandle;
 
-use crate::cluster::calls::payload::{Obstacle, SpaceReport, SpaceStep};
-use crate::cluster::calls::{self, Handler};
-use crate::lock;
 use crate::operations::{Operations, pools};
 
 /// A preparation that no command has asked about for this long is abandoned.

@@ -9,11 +9,11 @@ use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store, StoreGrowth};
 use blkrepl_disks::store::StoreRoom;
+use blkrepl_membership::cluster::calls;
+use blkrepl_membership::cluster::calls::payload::{Obstacle, SpaceReport, SpaceStep};
+use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 use blkrepl_snapshots::STORE_SIZE_MIN;
 
-use crate::cluster::calls;
-use crate::cluster::calls::payload::{Obstacle, SpaceReport, SpaceStep};
-use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::operations::Operations;
 use crate::operations::pools::POOL_CALL_TIMEOUT;
 

@@ -11,11 +11,11 @@ use blkrepl_api::{Refusal, RefusalKind, when};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::CommandError;
 use blkrepl_core::types::{ChecksumStatus, VolumeId};
+use blkrepl_membership::cluster::calls::{self, Handler};
+use blkrepl_membership::cluster::lookup::{check_open, find_node, find_volume};
 use tokio::time::{Instant, sleep};
 
 use super::{PRIMARY_TIMEOUT, check_in_sync, primary_of, refusal_of};
-use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_open, find_node, find_volume};
 use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;
 use crate::operations::volume::snapshot_space::inventory;

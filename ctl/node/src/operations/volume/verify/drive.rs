@@ -13,16 +13,16 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{Flaw, FlawedRange, Verified, VerifyMode};
 use blkrepl_core::types::{BlockIndex, BlockRange, BlockSet, Geometry, Reign, STORE_START, VolumeId};
 use blkrepl_host::task::JoinSet;
+use blkrepl_membership::cluster::calls;
+use blkrepl_membership::events::wall_seconds;
+use blkrepl_replicas::volumes::verify::allocation::to_read;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     RECORD_TIMEOUT, call_replicas, catch_up, change, check_in_sync, keep, publish, replica_here, shape,
     take_turn,
 };
-use crate::cluster::calls;
-use crate::events::wall_seconds;
 use crate::operations::Operations;
-use crate::volumes::verify::allocation::to_read;
 
 /// Interval at which progress without findings is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
