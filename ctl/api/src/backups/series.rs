@@ -18,8 +18,15 @@ pub(super) fn pass_on(all: &mut BTreeMap<String, Target>, planned: &BTreeSet<&St
     for at in 0..open.len() {
         // Only a place that has a backup uses its successor up. A failure may end with any later backup.
         let has_backup = |at: usize| !open[at].1.holding.times.is_empty();
-        let is_taken =
-            |next| (0..open.len()).any(|other| successors[other] == Some(next) && has_backup(other));
+        // A name that returns after a week, such as `full-DATE`, leaves its successor to the backup of the day before.
+        let gap_max =
+            open[at].1.interval_s.map_or(u64::MAX, |interval| interval.saturating_add(interval / 2));
+        let is_near =
+            |other: usize, next: usize| gap(open[other].1, open[next].1).is_some_and(|gap| gap <= gap_max);
+        let is_taken = |next| {
+            (0..open.len())
+                .any(|other| successors[other] == Some(next) && has_backup(other) && is_near(other, next))
+        };
         let is_free = |next: &usize| !has_backup(at) || !is_taken(*next);
         let due = || (at + 1..open.len()).filter(is_free).find(|next| is_next_due(open[at].1, open[*next].1));
         let Some(next) = successors[at].or_else(due) else { continue };
@@ -127,7 +134,13 @@ mod tests {
         let dated: fn(u64) -> String = |day| format!("s3://shop/db-{day}.tar");
         let weekday: fn(u64) -> String =
             |day| ["mo", "tu", "we", "th", "fr", "sa", "su"][day as usize % 7].into();
-        for (place, repeats_interval) in [(dated, true), (dated, false), (weekday, true)] {
+        let weekly_full: fn(u64) -> String =
+            |day| format!("{}-{day}", if day % 7 == 0 { "full" } else { "incr" });
+        let dated_weekday: fn(u64) -> String =
+            |day| format!("{}-{day}", ["mo", "tu", "we", "th", "fr", "sa", "su"][day as usize % 7]);
+        let series =
+            [(dated, true), (dated, false), (weekday, true), (weekly_full, true), (dated_weekday, true)];
+        for (place, repeats_interval) in series {
             let mut tool = Tool::new();
             for day in 0..100 {
                 let interval = (repeats_interval || day == 0).then_some(DAY);
