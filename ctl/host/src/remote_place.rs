@@ -67,10 +67,11 @@ fn is_time(before: &str, after: &str) -> bool {
     let minute = &after[..after.len() - after.trim_start_matches(is_digit).len()];
     let host = before.rsplit('@').next().unwrap_or_default();
     // In `nas01:22-db`, the two digits belong to a name. In a time they follow a separator, or the T after a date.
-    let name = start.strip_suffix('T').unwrap_or(start);
+    let name = start.strip_suffix(['T', 't']).filter(|date| date.ends_with(is_digit)).unwrap_or(start);
     let is_numbered_name = hour.len() == 2 && name.ends_with(|c: char| c.is_ascii_alphabetic());
     let is_host = is_numbered_name || host.parse::<Ipv4Addr>().is_ok() || before.starts_with('[');
-    hour.len() >= 2 && minute.len() == 2 && !is_host
+    // More digits are a time only if a date comes first, as in `2026030102:00`.
+    (hour.len() == 2 || hour.len() >= 8) && minute.len() == 2 && !is_host
 }
 
 #[cfg(test)]
@@ -87,6 +88,8 @@ mod tests {
             "root@nas01:/srv/backup",
             "nas01:2026/db",
             "nas01:22-db",
+            "nas101:22-db",
+            "host01:22-db",
             "root@nas01:01_backups",
             "10.0.0.11:22/db",
             "[fd00::1]:/srv",
@@ -103,6 +106,7 @@ mod tests {
             "backups/vault:db",
             "db-2026-03-01T02:00:03+01:00.stream",
             "db@2026030102:00/x",
+            "2026-03-01t02:00",
             "//dev/null",
             "db",
             "-",
