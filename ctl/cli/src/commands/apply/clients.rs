@@ -34,11 +34,10 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                     ));
                 }
                 if takes_rights_away(old.role, new.role) {
-                    let why = format!(
-                        "a file cannot take the rights of a role away; run `blkrepl client add {name} --replace --role \
-                         ROLE` first"
-                    );
-                    draft.places.wrong(&["client", name, "role"], why);
+                    draft.plan.report.notes.push(format!(
+                        "client {name} keeps more rights than the file names, because `role` applies only to a new \
+                         client; run `blkrepl client add {name} --replace --role ROLE` to take them away"
+                    ));
                 } else if old.role != new.role {
                     draft.plan.report.notes.push(format!(
                         "client {name}: `role` applies only to a new client; `blkrepl client add {name} --replace \
@@ -88,8 +87,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// True if the file names a role that lacks rights which the client has. A note would leave those rights in force
-/// behind a successful run.
+/// True if the file names a role that lacks rights which the client has.
 fn takes_rights_away(old: Option<ClientRole>, new: Option<ClientRole>) -> bool {
     old.zip(new)
         .is_some_and(|(old, new)| old != new && old != ClientRole::Viewer && new != ClientRole::Operator)

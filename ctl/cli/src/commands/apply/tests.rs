@@ -377,9 +377,10 @@ fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
 }
 
 #[test]
-fn a_file_that_lowers_a_role_is_refused() {
+fn a_file_that_lowers_a_role_is_told_that_the_rights_stay() {
     let present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
-    let why = refusal(&present, "[client.alice]\nrole = 'viewer'", false);
-    assert!(why.contains("line 2, key client.alice.role") && why.contains("--replace --role"), "{why}");
-    assert_eq!(steps(&present, "[client.alice]\n[client.bob]\nrole = 'operator'", false), "");
+    let file = "[client.alice]\nrole = 'viewer'\n[client.bob]\nrole = 'operator'";
+    let notes = plan(&present, file, false).unwrap().report.notes;
+    let warned = Vec::from_iter(notes.iter().filter(|note| note.contains("keeps more rights")));
+    assert!(matches!(warned[..], [note] if note.contains("client add alice --replace --role")), "{notes:?}");
 }
