@@ -96,6 +96,8 @@ packages_of_files() {
     while read -r file; do
         case $file in
             Cargo.toml | Cargo.lock | .cargo/*) echo '*' && continue ;;
+            # A unit test of the commands reads it.
+            ctl/dist/proxmox/*) file=ctl/cli/Cargo.toml ;;
             tests/src/* | tests/kit/* | tests/sim/* | tests/Cargo.toml) ;;
             tests/*) continue ;;
         esac
