@@ -131,6 +131,11 @@ pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result
              provisioner",
             listed(&owned)
         ));
+        if before.level < Level::FORMER_OWNERS {
+            lines.push(
+                "until then, `blkrepl apply --delete` deletes those that its file does not name".into(),
+            );
+        }
     }
     Ok(Done::of_cluster(lines.join("\n")))
 }
