@@ -112,16 +112,23 @@ fn only_test_modules_are_left_out_of_production() {
     assert_eq!(numbers, [1, 2, 3, 4, 5, 10, 11, 12, 13]);
 }
 
-/// `dist` inherits from `release`, which optimises some packages little so that it builds sooner.
+/// `dist` inherits from `release`, which leaves some packages unoptimised so that it builds sooner. The packages that
+/// `release` optimises for speed are the data path.
 #[test]
-fn the_package_is_optimised_fully() {
+fn the_package_is_optimised_and_its_data_path_fully() {
     const SELDOM_RUN: [&str; 5] = ["chrono", "clap_complete", "clap_mangen", "rust_decimal", "time"];
     let manifest: toml::Table = fs::read_to_string(workspace().join("Cargo.toml")).unwrap().parse().unwrap();
-    let packages = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap().clone();
-    let mut inherited = packages("release");
-    inherited.extend(packages("dist"));
-    inherited.retain(|name, settings| settings["opt-level"] != 3.into() && !SELDOM_RUN.contains(&name));
-    assert!(inherited.is_empty(), "add these to [profile.dist.package]: {inherited}");
+    let packages = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    for (name, settings) in packages("release") {
+        let of_release = &settings["opt-level"];
+        let own = packages("dist").get(name).and_then(|settings| settings.get("opt-level"));
+        let level = own.unwrap_or(of_release).as_integer();
+        if of_release.as_integer().is_some_and(|level| level > 0) {
+            assert_eq!(level, Some(3), "give {name} level 3 in [profile.dist.package]");
+        } else if !SELDOM_RUN.contains(&name.as_str()) {
+            assert_ne!(level, Some(0), "give {name} a level in [profile.dist.package]");
+        }
+    }
 }
 
 pub(super) fn sources() -> Vec<Source> {
