@@ -1,9 +1,10 @@
 //! What the threads of this process share.
 
 use std::collections::BTreeSet;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
+use blkrepl_host::sync::lock;
 use tokio::runtime::{Builder, Runtime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -11,10 +12,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a thread starts")
 });
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Repeats `attempt` until it succeeds or `timeout` is over.
 pub(crate) fn within<T, E>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {

@@ -8,12 +8,13 @@
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_host::config::tls::NbdTls;
+use blkrepl_host::sync::lock;
 use blkrepl_nbd::device::write_through;
 use blkrepl_nbd::keepalive::{self, KeepaliveTimeouts};
 use blkrepl_nbd::{
@@ -83,10 +84,6 @@ pub(crate) struct DeviceConnection {
     pub facts: ExportFacts,
     /// What encrypts the connection.
     pub encrypted: Option<Encryptor>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn demands_tls<T>(answer: &Result<T, NbdError>) -> bool {

@@ -13,6 +13,7 @@ use blkrepl_api::events::{EventKind, EventRecord, wall_ms};
 use blkrepl_api::overview::Severity;
 use blkrepl_core::replica::{Event, Mismatch};
 use blkrepl_core::types::BlockRange;
+use blkrepl_host::sync::lock;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
@@ -74,7 +75,7 @@ impl EventLog {
             _ => tracing::info!(volume, kind = word, "{text}"),
         }
         let seq = {
-            let mut ring = self.ring.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut ring = lock(&self.ring);
             let seq = *self.last.borrow() + 1;
             if ring.len() == EVENTS_MAX {
                 ring.pop_front();
@@ -97,7 +98,7 @@ impl EventLog {
 
     /// Up to [`EVENTS_BATCH_MAX`] events with a sequence number above `after`, oldest first.
     pub fn after(&self, after: u64) -> Vec<EventRecord> {
-        let ring = self.ring.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let ring = lock(&self.ring);
         ring.range(ring.partition_point(|event| event.seq <= after)..)
             .take(EVENTS_BATCH_MAX)
             .cloned()

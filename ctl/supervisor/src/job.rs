@@ -8,12 +8,13 @@ use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_cluster::service::{Phase, Progress, ServiceSpec, base_name};
 use blkrepl_host::child;
+use blkrepl_host::sync::lock;
 
 use crate::cgroup::Cgroup;
 use crate::exchange::{Order, OwnNode, RunRecord};
@@ -85,10 +86,6 @@ impl Timeout {
     pub(super) fn firm(ms: u64) -> Self {
         Self { yields: false, ..Self::unless_stopped(ms) }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Job {

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use blkrepl_api::word;
+use blkrepl_host::sync::lock;
 use serde_json::json;
 
 use super::tasks::{Context, Tasks};
@@ -12,7 +13,6 @@ use crate::kubernetes::quantity;
 use crate::names::{self, DRIVER};
 use crate::storage::volumes::{NewVolume, Source, default_copies, is_filled};
 use crate::storage::wish::{Content, Parameters, Sharing, Size, Usage};
-use crate::threads::lock;
 
 /// On a claim until it has its PersistentVolume, and on that until its volume is deleted or retained.
 pub(super) const FINALIZER: &str = "blkrepl.io/volume";

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use blkrepl_api::changes::VolumeBrief;
 use blkrepl_api::request::{NodeDrain, NodeUndrain};
 use blkrepl_api::{NodeView, RefusalKind};
+use blkrepl_host::sync::lock;
 use serde_json::json;
 
 use super::tasks::{Context, Tasks};
@@ -15,7 +16,6 @@ use super::world::{GUARD_LABEL, World};
 use crate::kubernetes::events::About;
 use crate::kubernetes::objects::{Machine, Object, Pod, PodTemplate};
 use crate::names;
-use crate::threads::lock;
 
 const TEMPLATE: &str = "blkrepl-guard";
 /// The annotation of a machine whose node this loop has drained. An operator's own drain stays.

@@ -12,6 +12,7 @@ use anyhow::{Result, ensure};
 use blkrepl_api::changes::VolumeBrief;
 use blkrepl_api::request::HeardHosts;
 use blkrepl_api::{StatusView, VolumeView};
+use blkrepl_host::sync::lock;
 use serde_json::json;
 
 use super::tasks::{Context, Tasks};
@@ -20,7 +21,6 @@ use crate::kubernetes::events::About;
 use crate::kubernetes::objects::{Machine, Object, Pod};
 use crate::names;
 use crate::storage::{Grant, holders};
-use crate::threads::lock;
 
 /// After so long without a heartbeat, a machine is examined, counts as dead, and counts as cut off although it answers.
 const SUSPECT_TIMEOUT: Duration = Duration::from_millis(2200);

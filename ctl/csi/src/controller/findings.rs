@@ -6,6 +6,7 @@ use anyhow::Result;
 use blkrepl_api::StatusView;
 use blkrepl_api::health::Finding;
 use blkrepl_cluster::health::{About as Subject, FindingKind, Severity};
+use blkrepl_host::sync::lock;
 
 use super::claims::{CLUSTER_LABEL, name_for, waits};
 use super::tasks::{Context, Tasks};
@@ -13,7 +14,6 @@ use super::world::World;
 use crate::kubernetes::events::About;
 use crate::kubernetes::objects::Object;
 use crate::names;
-use crate::threads::lock;
 
 /// So many volumes are named in one Event.
 const NAMED_MAX: usize = 5;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use blkrepl_api::changes::VolumeBrief;
 use blkrepl_cluster::grants::HOST_SUFFIX;
+use blkrepl_host::sync::lock;
 
 use super::claims::sharing;
 use super::tasks::{Context, Tasks};
@@ -14,7 +15,6 @@ use crate::kubernetes::objects::{Object, Pod, Volume};
 use crate::names;
 use crate::storage::wish::Sharing;
 use crate::storage::{Grant, holders, writers};
-use crate::threads::lock;
 
 /// The label that KubeVirt gives both pods of a migrating virtual machine.
 const GUEST_LABEL: &str = "kubevirt.io/created-by";

@@ -10,6 +10,7 @@ use blkrepl_api::request::{
 use blkrepl_api::security::ClientRole;
 use blkrepl_api::{NodeView, RefusalKind, word};
 use blkrepl_cluster::grants::HOST_SUFFIX;
+use blkrepl_host::sync::lock;
 use serde_json::json;
 
 use super::tasks::{Context, Tasks};
@@ -18,7 +19,6 @@ use crate::kubernetes::admission::{AGENT, Invitation, NODE, PUBLIC_KEY, REJOIN, 
 use crate::kubernetes::events::About;
 use crate::kubernetes::objects::{DATA, Machine, Object, STORAGE_LABEL, SigningRequest, WITNESS, ZONE_LABEL};
 use crate::names;
-use crate::threads::lock;
 
 /// The host of a deleted machine is removed, with its grants, after so long without a heartbeat.
 const GONE_MS: u64 = 20_000;

@@ -22,7 +22,7 @@ use self::tasks::{Context, Tasks};
 use self::world::World;
 use crate::kubernetes::Kube;
 use crate::storage::Storage;
-use crate::threads::lock;
+use blkrepl_host::sync::lock;
 
 /// The shortest and the longest time between two rounds.
 const ROUND_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));

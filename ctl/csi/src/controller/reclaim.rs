@@ -1,6 +1,7 @@
 //! Deletes the volume of a released PersistentVolume with the policy `Delete`, and no other.
 
 use anyhow::{Result, ensure};
+use blkrepl_host::sync::lock;
 
 use super::claims::{CLUSTER_LABEL, FINALIZER, PROVISIONED_BY};
 use super::tasks::{Context, Tasks};
@@ -9,7 +10,6 @@ use crate::fault::found;
 use crate::kubernetes::objects::{Object, Volume};
 use crate::names::DRIVER;
 use crate::storage::holders;
-use crate::threads::lock;
 
 pub(super) fn plan(world: &World, tasks: &Tasks) {
     for volume in world.volumes.iter().filter(|it| it.id().is_some() && it.status.phase != "Bound") {

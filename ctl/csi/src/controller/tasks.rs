@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use blkrepl_api::client::{self, STATUS_TIMEOUT};
 use blkrepl_api::request::{HeardHosts, QuietHosts};
+use blkrepl_host::sync::lock;
 
 use super::world::World;
 use crate::fault::{Code, Fault};
@@ -14,7 +15,6 @@ use crate::kubernetes::events::About;
 use crate::kubernetes::objects::{Namespace, Object};
 use crate::kubernetes::{Kube, is_overtaken};
 use crate::storage::Storage;
-use crate::threads::lock;
 
 /// The tasks of one kind that run at once. So slow creations hold up no failover.
 const RUNNING_MAX: usize = 16;

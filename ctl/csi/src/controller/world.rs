@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_api::changes::{VolumeBrief, VolumeChange};
+use blkrepl_host::sync::lock;
 use kube::api::DynamicObject;
 use kube::runtime::watcher::Event;
 
@@ -14,7 +15,6 @@ use crate::kubernetes::admission::SIGNER;
 use crate::kubernetes::objects::{Claim, Machine, Object, Pod, SigningRequest, SnapshotContent, Volume};
 use crate::names::DRIVER;
 use crate::storage::Storage;
-use crate::threads::lock;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The label of a pod that holds up a drain.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
+use blkrepl_host::sync::lock;
 use serde_json::{Value, json};
 
 use super::objects::{Kind, Machine, Object};
 use super::{Kube, unless_overtaken};
 use crate::names::{self, DRIVER};
-use crate::threads::lock;
 
 const EVENTS: Kind = Kind { group: "", name: "Event", plural: "events" };
 /// An Event is sent again after this time: with the same text, and with another.

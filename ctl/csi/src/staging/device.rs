@@ -11,13 +11,14 @@ use blkrepl_api::Refusal;
 use blkrepl_device::child::{self, KeeperChild, Said};
 use blkrepl_device::record::{self, KeeperRecord};
 use blkrepl_host::child::NO_TIMEOUT;
+use blkrepl_host::sync::lock;
 use blkrepl_host::tool;
 use blkrepl_storage::durable;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Code, Fault, Result};
 use crate::storage::wish::Usage;
-use crate::threads::{lock, within};
+use crate::threads::within;
 
 pub(super) const RUN_DIR: &str = "/run/blkrepl/csi";
 const MAP_TIMEOUT: Duration = Duration::from_secs(30);

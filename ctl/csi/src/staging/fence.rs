@@ -6,11 +6,12 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use blkrepl_api::heartbeat;
+use blkrepl_host::sync::lock;
 
 use super::Stager;
 use super::device::Device;
 use crate::fault::Result;
-use crate::threads::{lock, within};
+use crate::threads::within;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3);

@@ -16,6 +16,7 @@ use blkrepl_api::changes::VolumeBrief;
 use blkrepl_api::request::VolumeFormatted;
 use blkrepl_device::kernel_tls;
 use blkrepl_device::record::CANNOT_GROW;
+use blkrepl_host::sync::lock;
 
 use self::device::{Device, Mapping};
 use self::file_system::{bind, grow, is_read_only, mount, mounted, unbind, unmount};
@@ -23,7 +24,7 @@ use crate::fault::{Code, Fault, Result, found, require};
 use crate::storage::volumes::VIA_LABEL;
 use crate::storage::wish::{Content, Sharing, Usage};
 use crate::storage::{Grant, Storage, writers};
-use crate::threads::{lock, within};
+use crate::threads::within;
 
 /// How long a request waits for a grant, or for a device to grow. A kubelet would retry ever more slowly.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,11 +4,12 @@
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use blkrepl_host::signals::Interrupt;
+use blkrepl_host::sync::lock;
 use blkrepl_nbd::{
     Admission, Admitting, Applicant, Attached, ClientOrigin, ExportInfo, ExportRefusal, Exports, Grant,
     ListenAddr, NbdErrno, ReplicaAddress, Server, ServerAddress, ServerOptions, proto,
@@ -48,7 +49,7 @@ struct Node(Arc<Mutex<NodeState>>);
 
 impl Node {
     fn with<R>(&self, body: impl FnOnce(&mut NodeState) -> R) -> R {
-        body(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        body(&mut lock(&self.0))
     }
 }
 
@@ -327,7 +328,7 @@ fn with_keeper_of(
             keeper.giving_up_after(given.give_up_after).keep(&Interrupt::default()).unwrap()
         });
         let seen = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(&state, dir.path())));
-        state.lock().unwrap_or_else(PoisonError::into_inner).gone = true;
+        lock(&state).gone = true;
         let ending = keeping.join().unwrap();
         seen.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         ending

@@ -3,9 +3,10 @@
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use blkrepl_host::sync::lock;
 use blkrepl_tls::{Expect, Identity, Key, Purpose, Records, TlsError};
 
 use crate::linux::{is_at_least, load_module};
@@ -29,7 +30,7 @@ pub(crate) struct KernelTls {
 impl KernelTls {
     /// The first call loads the modules.
     pub(crate) fn works(&self) -> bool {
-        let mut tried = self.tried.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tried = lock(&self.tried);
         match &*tried {
             None if !blkrepl_tls::kernel::is_loaded() => load_module("tls"),
             None => {}

@@ -13,11 +13,12 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
 use blkrepl_core::replica::Event;
 use blkrepl_core::types::{Epoch, NodeId, Proposal, ReplicaStatus, VolumeId, Written};
+use blkrepl_host::sync::lock;
 use blkrepl_reactor::VolumeHooks;
 use blkrepl_snapshots::Notice;
 use blkrepl_storage::durable;
@@ -135,7 +136,7 @@ impl WriteCount {
     }
 
     fn runs(&self) -> MutexGuard<'_, bool> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.runs)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The log levels: parsing them, and changing them while the process runs.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use blkrepl_api::LevelsView;
@@ -9,6 +9,7 @@ use tracing_subscriber::{Registry, reload};
 
 use super::filter::Filter;
 use crate::errors::InvalidValue;
+use crate::sync::lock;
 
 /// The valid first segments of a module name: the crates, and the first segments of their aliases.
 const CRATES: [&str; 17] = [
@@ -128,17 +129,17 @@ pub fn configure(text: Option<&str>) {
     let Some(switch) = switch() else { return };
     let given = text.and_then(|text| Levels::parse(switch.default, text).ok());
     let levels = given.unwrap_or_else(|| switch.inherited.clone());
-    let changed = switch.changed.lock().unwrap_or_else(PoisonError::into_inner);
+    let changed = lock(&switch.changed);
     if changed.is_none() {
         // The reload fails only if the log's subscriber has been dropped.
         let _gone = switch.handle.reload(levels.filter());
     }
-    *switch.usual.lock().unwrap_or_else(PoisonError::into_inner) = levels;
+    *lock(&switch.usual) = levels;
 }
 
 impl Switch {
     fn usual(&self) -> Levels {
-        self.usual.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.usual).clone()
     }
 
     /// Applies the levels in `text` (such as `info,blkrepl_raft=debug`). They end with the first call of [`Self::view`]
@@ -148,7 +149,7 @@ impl Switch {
     /// What is wrong with the text. Nothing changes then.
     pub fn set(&self, text: &str, until: Instant) -> Result<(), InvalidValue> {
         let levels = Levels::parse(self.default, text)?;
-        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changed = lock(&self.changed);
         self.handle.reload(levels.filter()).map_err(|error| InvalidValue(error.to_string()))?;
         *changed = (levels != self.usual()).then_some((levels, until));
         Ok(())
@@ -157,7 +158,7 @@ impl Switch {
     /// Returns the current levels, after resetting temporary levels that have expired.
     pub fn view(&self) -> LevelsView {
         let now = Instant::now();
-        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changed = lock(&self.changed);
         let usual = self.usual();
         if changed.take_if(|(_, until)| *until <= now).is_some() {
             // The reload fails only if the log's subscriber has been dropped.

@@ -10,7 +10,7 @@ mod repeats;
 mod throttle;
 
 use std::io::Write;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
 use tracing::{Event, Subscriber};
@@ -24,6 +24,7 @@ use line::LogLine;
 use repeats::Repeats;
 
 use crate::errors::InvalidValue;
+use crate::sync::lock;
 pub use throttle::Throttle;
 
 enum Format {
@@ -78,7 +79,7 @@ impl<S: Subscriber> Layer<S> for Log {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut line = LogLine::of(event);
         if line.may_be_held_back() {
-            let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut repeats = lock(&self.repeats);
             match repeats.admit(&line.said(), Instant::now()) {
                 None => return,
                 Some(0) => {}

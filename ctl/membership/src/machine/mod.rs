@@ -8,7 +8,7 @@ mod kernel;
 mod settings;
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use blkrepl_api::facts::{Facts, Process, StrayReplica, micros};
@@ -17,6 +17,7 @@ use blkrepl_core::types::VolumeId;
 use blkrepl_disks::files::Place;
 use blkrepl_disks::{boot_mounts, inspect};
 use blkrepl_host::config::NodeConfig;
+use blkrepl_host::sync::lock;
 use blkrepl_storage::VolumePaths;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
@@ -49,7 +50,7 @@ pub struct RunningFacts {
 /// No thread can be started.
 pub async fn machine(config: Option<NodeConfig>, running: Option<RunningFacts>) -> std::io::Result<Facts> {
     let mut found = {
-        let mut last = UNDER_WAY.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&UNDER_WAY);
         match last.as_ref().filter(|found| found.has_changed().is_ok()) {
             Some(found) => found.clone(),
             None => {

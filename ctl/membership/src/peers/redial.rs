@@ -7,12 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use blkrepl_api::paths::Carries;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_core::wire::Established;
+use blkrepl_host::sync::lock;
 use blkrepl_reactor::VolumeHandle;
 use blkrepl_tls::{Channel, Protection};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -54,7 +55,7 @@ impl Redial {
     pub fn follow(&self, state: &ClusterState) {
         let me = self.0.cluster.config.id;
         let Some(record) = state.volumes.get(&self.0.volume) else { return };
-        let mut tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = lock(&self.0.tasks);
         for peer in record.replicas.iter().map(|r| r.node).filter(|&n| n > me) {
             tasks.entry(peer).or_insert_with(|| {
                 let lost = Arc::new(Notify::new());
@@ -73,7 +74,7 @@ impl Redial {
 
     /// Tells the dialing task that its session to `node` has ended, so that it redials.
     pub fn lost(&self, node: NodeId) {
-        let tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let tasks = lock(&self.0.tasks);
         if let Some((lost, _)) = tasks.get(&node) {
             lost.notify_one();
         }
@@ -81,7 +82,7 @@ impl Redial {
 
     /// Stops all dialing tasks.
     pub fn end(&self) {
-        let tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let tasks = lock(&self.0.tasks);
         tasks.values().for_each(|(_, task)| task.abort());
     }
 }

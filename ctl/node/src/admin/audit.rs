@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::security::ClientRole;
 use blkrepl_api::{Refusal, Reply, Request, word};
+use blkrepl_host::sync::lock;
 use blkrepl_membership::access::Caller;
 use blkrepl_membership::events::{EventLog, NewEvent};
 use serde_json::{Value, json};
@@ -99,7 +100,7 @@ impl Audit {
         user: Option<String>,
         request: &'a Request,
     ) -> AuditEntry<'a> {
-        let mut stepping = self.stepping.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stepping = lock(&self.stepping);
         stepping.retain(|(_, _, at)| at.elapsed() < STEP_TIMEOUT);
         let earlier = stepping.iter().position(|(by, asked, _)| by.is_same_user(caller) && asked == request);
         let is_further_step = earlier.and_then(|at| stepping.remove(at)).is_some();
@@ -112,7 +113,7 @@ impl AuditEntry<'_> {
     pub(crate) fn end(mut self, reply: &Reply) {
         self.outcome = match reply {
             Reply::Ok(done) if done["again"] == true => {
-                let mut stepping = self.audit.stepping.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut stepping = lock(&self.audit.stepping);
                 if stepping.len() == STEPPING_MAX {
                     stepping.pop_front();
                 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::health::FindingKind;
 use blkrepl_device::trouble::{self, Sign, SignAges};
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_nbd::split_export;
@@ -29,6 +30,6 @@ pub(crate) async fn watch(cluster: Arc<Cluster>) {
         // A warning may stand for weeks.
         let is_calm = lasting.iter().all(|it| it.kind == FindingKind::DeviceWarning.word());
         pause = if is_calm { LOOK_INTERVAL } else { TROUBLE_INTERVAL };
-        *blkrepl_host::sync::lock(&cluster.troubled_devices) = lasting;
+        *lock(&cluster.troubled_devices) = lasting;
     }
 }

@@ -41,6 +41,7 @@ use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::config::live::LiveConfig;
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
@@ -138,7 +139,7 @@ impl Operations {
             replicas,
             run: Some(self.cluster.incarnation()),
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
-            troubled_devices: blkrepl_host::sync::lock(&self.cluster.troubled_devices).clone(),
+            troubled_devices: lock(&self.cluster.troubled_devices).clone(),
             expired_clients: revocation::expired_clients(&self.attachments),
             shared_certificates: twins::shared_certificates(&self.attachments),
             capacity: Some(self.volumes.capacity()),

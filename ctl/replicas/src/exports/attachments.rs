@@ -32,7 +32,7 @@ pub mod twins;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blkrepl_api::Refusal;
@@ -41,6 +41,7 @@ use blkrepl_cluster::mirrors::Role;
 use blkrepl_cluster::security::{Access, Owner};
 use blkrepl_cluster::{Applied, Attachment, ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, VolumeId};
+use blkrepl_host::sync::lock;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::calls::payload::ReadingHosts;
 use blkrepl_membership::events::{EventLog, NewEvent, wall_seconds};
@@ -95,7 +96,7 @@ impl Attachments {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Connected>> {
-        self.connected.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.connected)
     }
 
     /// Runs `body` on the connections of a volume, with the lock held.
@@ -103,10 +104,10 @@ impl Attachments {
         let mut volumes = self.lock();
         let connected = volumes.entry(volume).or_default();
         // Before `body` reads the cluster state, so that `follow_all` cannot miss a connection that `body` adds.
-        blkrepl_host::sync::lock(&self.watched).insert(volume);
+        lock(&self.watched).insert(volume);
         let result = body(connected);
         if connected.is_empty() && connected.has_record {
-            blkrepl_host::sync::lock(&self.watched).remove(&volume);
+            lock(&self.watched).remove(&volume);
         }
         result
     }
@@ -139,7 +140,7 @@ impl Attachments {
     /// connections of clients that the state no longer admits.
     pub fn follow_all(&self, state: &ClusterState, changed: &BTreeSet<VolumeId>) {
         // Whom a volume admits also depends on certificates and mirrors.
-        let watched = blkrepl_host::sync::lock(&self.watched).clone();
+        let watched = lock(&self.watched).clone();
         changed.union(&watched).for_each(|id| self.follow(state, *id));
     }
 
@@ -155,7 +156,7 @@ impl Attachments {
             self.unrecorded.notify_one();
         }
         if connected.is_empty() {
-            blkrepl_host::sync::lock(&self.watched).remove(&id);
+            lock(&self.watched).remove(&id);
             if record.is_none() {
                 volumes.remove(&id);
             }
@@ -338,7 +339,7 @@ impl fmt::Debug for WriteRequest {
 
 impl WriteGate for WriteRequest {
     fn may_change(&self) -> Permission {
-        let mut answer = self.answer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answer = lock(&self.answer);
         match *answer {
             // Forget a denial, so that the next write asks again: the answer may have changed by then.
             Some(Permission::Denied) => answer.take().unwrap_or(Permission::Denied),
@@ -352,7 +353,7 @@ impl WriteGate for WriteRequest {
                 self.runtime.spawn(async move {
                     let given = claim(&attachments, volume, key).await;
                     let said = if given { Permission::Given } else { Permission::Denied };
-                    *told.lock().unwrap_or_else(PoisonError::into_inner) = Some(said);
+                    *lock(&told) = Some(said);
                     if let Some(handle) = attachments.volumes.handle(volume) {
                         handle.resume_client(key);
                     }

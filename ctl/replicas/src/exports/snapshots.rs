@@ -3,11 +3,12 @@
 //! Whether a client may use a volume is decided before anything here is asked.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use blkrepl_api::snapshots::VolumeSnapshots;
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::VolumeId;
+use blkrepl_host::sync::lock;
 use blkrepl_nbd::{ExportInfo, ExportRefusal, SnapshotInfo};
 use blkrepl_reactor::VolumeHandle;
 use blkrepl_snapshots::{Answer, ChangeSet, Command, Inventory, PointId, PointKind};
@@ -71,10 +72,6 @@ pub(super) struct Bitmaps {
     in_use: Mutex<BTreeMap<Span, Weak<ChangeSet>>>,
     /// For each volume, held while a set is read. So only one set beyond those in use takes memory.
     reading: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Bitmaps {

@@ -3,12 +3,13 @@
 //! late its next step arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
+use blkrepl_host::sync::lock;
 
 /// The time within which the node that coordinates a volume creation is assumed to commit or abandon it.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,8 +27,7 @@ struct CreationRecords {
 
 impl Creations {
     fn lock(&self) -> MutexGuard<'_, CreationRecords> {
-        // No code panics while it holds the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records a volume creation as in progress, before it reserves its disk on this node.

@@ -11,9 +11,10 @@ mod of_storage;
 mod of_volumes;
 mod sheet;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use blkrepl_host::sync::lock;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::events::EventLog;
 use blkrepl_replicas::volumes::Volumes;
@@ -60,7 +61,7 @@ impl Metrics {
 
     fn cached(&self) -> Result<Arc<str>, std::fmt::Error> {
         let Self { cluster, volumes, events, operations, kept } = self;
-        let kept = &mut *kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = &mut *lock(kept);
         if let Some((_, text)) = kept.last.as_ref().filter(|(made, _)| made.elapsed() < CACHE_AGE_MAX) {
             return Ok(Arc::clone(text));
         }

@@ -8,7 +8,7 @@
 mod history;
 mod route;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blkrepl_api::StatusView;
@@ -18,6 +18,7 @@ use blkrepl_api::overview::Overview;
 use blkrepl_api::overview::journal::{Journal, JournalLine};
 use blkrepl_api::overview::load::Meter;
 use blkrepl_api::recovery::Recovery;
+use blkrepl_host::sync::lock;
 use blkrepl_host::task;
 use blkrepl_membership::access::Rights;
 use blkrepl_membership::access::redact::{clean_service, event_for};
@@ -140,7 +141,7 @@ impl Page {
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.history)
     }
 }
 

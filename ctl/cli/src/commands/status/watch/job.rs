@@ -4,8 +4,10 @@ use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+
+use blkrepl_host::sync::lock;
 
 /// Maximum bytes of output that are kept. Older output is dropped.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
@@ -25,7 +27,7 @@ impl ChildCommand {
         let reader = std::thread::Builder::new().name("job".into()).spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = output.read(&mut bytes) {
-                let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut kept = lock(&kept);
                 kept.extend(&bytes[..count]);
                 let too_old = kept.len().saturating_sub(OUTPUT_BYTES_MAX);
                 kept.drain(..too_old);
@@ -47,7 +49,7 @@ impl ChildCommand {
     /// Returns the command's output so far, and, once it has ended, whether it succeeded.
     pub(super) fn look(&mut self) -> (String, Option<bool>) {
         let ended = self.reader.is_finished().then(|| self.child.wait().is_ok_and(|end| end.success()));
-        let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+        let said = lock(&self.said);
         (String::from_utf8_lossy(&said).into_owned(), ended)
     }
 }
