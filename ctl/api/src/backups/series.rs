@@ -16,25 +16,41 @@ pub(super) fn pass_on(all: &mut BTreeMap<String, Target>, planned: &BTreeSet<&St
         (0..open.len()).map(|at| (at + 1..open.len()).find(|next| is_renumbered(&open[at], &open[*next]))),
     );
     for at in 0..open.len() {
-        // Only a place that has a backup uses its successor up. A failure may end with any later backup.
-        let has_backup = |at: usize| !open[at].1.holding.times.is_empty();
-        // A name that returns after a week, such as `full-DATE`, leaves its successor to the backup of the day before.
-        let gap_max =
-            open[at].1.interval_s.map_or(u64::MAX, |interval| interval.saturating_add(interval / 2));
-        let is_near =
-            |other: usize, next: usize| gap(open[other].1, open[next].1).is_some_and(|gap| gap <= gap_max);
-        let is_taken = |next| {
-            (0..open.len())
-                .any(|other| successors[other] == Some(next) && has_backup(other) && is_near(other, next))
+        let Some(next) = successors[at].or_else(|| successor_by_time(&open, &successors, at)) else {
+            continue;
         };
-        let is_free = |next: &usize| !has_backup(at) || !is_taken(*next);
-        let due = || (at + 1..open.len()).filter(is_free).find(|next| is_next_due(open[at].1, open[*next].1));
-        let Some(next) = successors[at].or_else(due) else { continue };
         successors[at] = Some(next);
         let interval_s = open[at].1.interval_s.take();
         open[at].1.failed = None;
         open[next].1.interval_s = open[next].1.interval_s.or(interval_s);
     }
+}
+
+/// The first later place that was begun when the place `at` was due, and that continues no other series.
+fn successor_by_time(open: &[Place<'_>], successors: &[Option<usize>], at: usize) -> Option<usize> {
+    let former = &*open[at].1;
+    // A name that returns after a week, such as `full-DATE`, leaves its successor to the backup of the day before.
+    let gap_max = former.interval_s.map_or(u64::MAX, gap_in_time_max);
+    let is_taken = |next: usize| {
+        let mut others = open.iter().zip(successors);
+        others.any(|((_, other), successor)| {
+            *successor == Some(next)
+                && has_backup(other)
+                && gap(other, open[next].1).is_some_and(|gap| gap <= gap_max)
+        })
+    };
+    // Only a place that has a backup uses its successor up. A failure may end with any later backup.
+    (at + 1..open.len())
+        .find(|next| is_next_due(former, open[*next].1) && !(has_backup(former) && is_taken(*next)))
+}
+
+fn has_backup(target: &Target) -> bool {
+    !target.holding.times.is_empty()
+}
+
+/// The longest gap after which a backup still follows the last one in time.
+fn gap_in_time_max(interval: u64) -> u64 {
+    interval.saturating_add(interval / 2)
 }
 
 fn last_run(target: &Target) -> Option<u64> {
@@ -45,7 +61,7 @@ fn last_run(target: &Target) -> Option<u64> {
 fn is_fixed(target: &Target) -> bool {
     let times = &target.holding.times;
     let Some(interval) = target.interval_s else { return times.len() > 1 };
-    let in_time = interval / 2..=interval.saturating_add(interval / 2);
+    let in_time = interval / 2..=gap_in_time_max(interval);
     let gaps = || {
         times.iter().flat_map(|one| times.iter().filter(move |next| *next > one).map(move |next| next - one))
     };
