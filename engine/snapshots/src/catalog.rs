@@ -125,6 +125,11 @@ impl Catalog {
         self.records.iter().position(|record| record.point.id == id)
     }
 
+    /// The points, oldest first.
+    pub fn points(&self) -> impl Iterator<Item = &Point> {
+        self.records.iter().map(|record| &record.point)
+    }
+
     pub(crate) fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Record> {
         self.records.iter().filter(|record| record.point.kind == PointKind::Snapshot)
     }

@@ -26,6 +26,8 @@ pub(super) struct Known {
     store: u64,
     pub(super) states: Vec<State>,
     pub(super) fates: u8,
+    /// The copier has begun to write a catalog in which the point is evicted.
+    pub(super) is_being_evicted: bool,
     pub(super) asked: Time,
     /// When an inventory first showed it.
     pub(super) made: Time,
@@ -57,7 +59,15 @@ pub(super) fn uncovered(older: &[State], newer: &[State], changes: &ChangeSet) -
 impl Book {
     pub(super) fn add(&mut self, store: u64, keeps_content: bool, now: Time) -> PointId {
         let kind = if keeps_content { SNAPSHOT } else { BOOKMARK };
-        self.0.push(Known { kind, store, states: Vec::new(), fates: ABSENT, asked: now, made: NEVER });
+        self.0.push(Known {
+            kind,
+            store,
+            states: Vec::new(),
+            fates: ABSENT,
+            is_being_evicted: false,
+            asked: now,
+            made: NEVER,
+        });
         PointId(self.0.len() as u128 - 1)
     }
 
@@ -79,6 +89,15 @@ impl Book {
     /// Something has happened after which each point that has one of the fates `of` may have one of `further`.
     pub(super) fn allow(&mut self, of: u8, further: u8) {
         self.0.iter_mut().filter(|point| point.fates & of != 0).for_each(|point| point.fates |= further);
+    }
+
+    /// Another copier takes over. The last one may have ended between the write of an eviction and its notice.
+    pub(super) fn allow_begun_evictions(&mut self) {
+        for point in &mut self.0 {
+            if std::mem::take(&mut point.is_being_evicted) && point.fates & SNAPSHOT != 0 {
+                point.fates |= EVICTED;
+            }
+        }
     }
 
     /// Compares the inventory of a store with the book. From now on each point has the fate that it has there.

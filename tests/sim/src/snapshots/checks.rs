@@ -7,7 +7,9 @@
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{ClientError, Flaw, ReplyData, Verified};
 use blkrepl_core::types::{BlockRange, NodeId, STORE_START};
-use blkrepl_snapshots::{Answer, ChangeSet, Command, NewPoint, Notice, PointId, PointKind, SnapshotError};
+use blkrepl_snapshots::{
+    Answer, ChangeSet, Command, NewPoint, Notice, Point, PointId, PointKind, SnapshotError,
+};
 
 use super::book::{ABSENT, BOOKMARK, EVICTED, SNAPSHOT, State, named, uncovered};
 use super::drive::{Asked, Reader, is_trim, may_have_version_1};
@@ -334,12 +336,7 @@ impl World {
         if let Some(rollback) = &inventory.rollback {
             self.rollback_is_on_record(id, named(&rollback.name));
         }
-        // An eviction needs a batch that does not fit, and a batch takes at most a sixteenth of the slots.
-        let is_crowded = inventory.used_bytes + inventory.room_bytes / 8 > inventory.room_bytes;
-        let Some(store) = self.store_served(id) else {
-            self.snapshots.may_evict |= is_crowded;
-            return;
-        };
+        let Some(store) = self.store_served(id) else { return };
         // Whatever this primary has lost, its present store is the volume's now.
         self.snapshots.lost_stores.remove(&id);
         let reign = self.volume().map_or(0, |v| v.reign.0);
@@ -348,12 +345,10 @@ impl World {
             self.excuse_damage();
         }
         self.snapshots.is_damaged = false;
-        let may_have_evicted = std::mem::replace(&mut self.snapshots.may_evict, is_crowded);
         let driver = &mut self.nodes[at(id.0 - 1)].driver;
         let book = &mut self.snapshots.book;
-        // The last copier may have ended between an eviction and its notice.
-        if is_new && may_have_evicted {
-            book.allow(SNAPSHOT, EVICTED);
+        if is_new {
+            book.allow_begun_evictions();
         }
         let listed = book.listed(store, &inventory, self.now);
         driver.commands.values().for_each(|asked| book.expect(&asked.command));
@@ -362,6 +357,36 @@ impl World {
         }
         if inventory.rollback.is_none() {
             self.check_rolled_back(id);
+        }
+    }
+
+    /// An eviction is decided when the copier first writes a catalog that has it. The store has to be full then [P31].
+    pub(super) fn check_evictions(&mut self, id: NodeId) {
+        let catalogs = std::mem::take(&mut self.node(id).driver.written_catalogs);
+        // A copier without an inventory is loading its store, and drops only what is damaged.
+        let Some(inventory) = self.node_ref(id).driver.copier.inventory() else { return };
+        let is_snapshot = |point: &&Point| {
+            inventory.points.iter().any(|it| it.point.id == point.id && it.point.kind == PointKind::Snapshot)
+        };
+        // An eviction needs a batch that does not fit, and a batch takes at most a sixteenth of the slots.
+        let is_full = inventory.used_bytes + inventory.room_bytes / 8 > inventory.room_bytes;
+        for catalog in catalogs {
+            let is_repeated = self.node_ref(id).driver.checked_catalog.as_ref() == Some(&catalog);
+            for point in catalog.points().filter(|point| point.kind == PointKind::Evicted).filter(is_snapshot)
+            {
+                self.snapshots.book.point(point.id).is_being_evicted = true;
+                if is_repeated {
+                    continue;
+                }
+                self.note(id, format_args!("begins to evict point {}", point.name));
+                if !is_full {
+                    self.broke(
+                        Invariant::PointsStay,
+                        format!("{id} evicts point {}, and has room", point.name),
+                    );
+                }
+            }
+            self.node(id).driver.checked_catalog = Some(catalog);
         }
     }
 

@@ -9,7 +9,7 @@ use blkrepl_core::replica::{
 };
 use blkrepl_core::types::{Nanos, NodeId, Store};
 use blkrepl_core::wire::{BufId, Payload};
-use blkrepl_snapshots::{Command, Copier, Memory, Output, PointId, Ticket};
+use blkrepl_snapshots::{Catalog, Command, Copier, Memory, Output, PointId, Ticket};
 
 use super::book::State;
 use super::memory::Pages;
@@ -33,6 +33,10 @@ pub(crate) struct Driver {
     pub(super) wish: Option<blkrepl_snapshots::RoomWish>,
     /// The copier has wished for a larger store.
     pub(super) has_wished: bool,
+    /// The catalogs that the copier has given to the core since they were last checked.
+    pub(super) written_catalogs: Vec<Catalog>,
+    /// The last catalog that was checked. The copier writes each one twice, and again if a write fails.
+    pub(super) checked_catalog: Option<Catalog>,
     /// The disk has refused to make or to write a store.
     pub(crate) store_failed: bool,
 }
@@ -83,21 +87,29 @@ pub(super) fn may_have_version_1(store: Store) -> bool {
 }
 
 /// A node's buffers, as the copier sees them.
-struct Buffers<'a>(&'a mut Node, &'a mut Pages);
+struct Buffers<'a> {
+    node: &'a mut Node,
+    pages: &'a mut Pages,
+    store: Option<Store>,
+}
 
 impl Memory for Buffers<'_> {
     fn put(&mut self, bytes: &[u8]) -> Payload {
-        self.0.new_buf(Tags::new(self.1.tags(bytes)))
+        self.node
+            .driver
+            .written_catalogs
+            .extend(self.store.and_then(|store| Catalog::decode(bytes, store.id)));
+        self.node.new_buf(Tags::new(self.pages.tags(bytes)))
     }
 
     fn get(&self, buf: BufId, skip: usize, len: usize) -> Vec<u8> {
         let sector = at(SECTOR);
-        let tags = self.0.tags(buf);
-        self.1.bytes(&tags[skip / sector..(skip + len).div_ceil(sector)])[skip % sector..][..len].to_vec()
+        let tags = self.node.tags(buf);
+        self.pages.bytes(&tags[skip / sector..(skip + len).div_ceil(sector)])[skip % sector..][..len].to_vec()
     }
 
     fn release(&mut self, buf: BufId) {
-        self.0.release(buf);
+        self.node.release(buf);
     }
 }
 
@@ -107,7 +119,8 @@ impl World {
         let n = &mut self.nodes[at(id.0 - 1)];
         let Some(mut replica) = n.replica.take() else { return };
         let mut copier = std::mem::take(&mut n.driver.copier);
-        call(&mut copier, &mut replica, &mut Buffers(n, &mut self.snapshots.pages));
+        let store = replica.served().and_then(|served| served.store);
+        call(&mut copier, &mut replica, &mut Buffers { node: n, pages: &mut self.snapshots.pages, store });
         n.replica = Some(replica);
         n.driver.copier = copier;
     }
@@ -222,6 +235,7 @@ impl World {
             self.perform_for_copier(id, output);
         }
         self.check_inventory(id);
+        self.check_evictions(id);
         self.perform_all(id);
         let n = self.node_ref(id);
         if let Some(due) = n.driver.copier.poll_deadline() {

@@ -53,8 +53,6 @@ pub(crate) struct Snapshots {
     is_damaged: bool,
     /// The secondaries that have been members since the reign began, and whose disks have given no such damage.
     keepers: Vec<Member>,
-    /// The store was so full at the last look that an eviction may be under way.
-    may_evict: bool,
     /// The operator has read everything once more, after the clients have stopped.
     is_read_out: bool,
 }
@@ -74,7 +72,6 @@ impl Snapshots {
             has_gaps: false,
             is_damaged: false,
             keepers: Vec::new(),
-            may_evict: false,
             is_read_out: false,
         }
     }
