@@ -7,6 +7,8 @@
 //!
 //! [`memory_server`] needs no binary: it serves the tests in `nbd-server/tests`.
 
+#![forbid(unsafe_code)]
+
 pub mod binary;
 pub mod bits;
 pub mod claims;

@@ -14,7 +14,7 @@
 //! | `help` | examples in a command's help, and the groups of the top-level help |
 //! | `version` | the line of `--version` |
 
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 // `println!` panics if the reader has exited: use `Invocation::print` or `blkrepl_host::console`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 

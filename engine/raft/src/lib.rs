@@ -11,6 +11,8 @@
 //!
 //! The types of openraft and redb stay within this crate.
 
+#![forbid(unsafe_code)]
+
 mod database;
 #[cfg(test)]
 mod encoding_tests;

@@ -4,6 +4,8 @@
 //! - [`report`]: reports skipped tests and measurements;
 //! - [`qemu`]: finds the installed versions of qemu's NBD clients.
 
+#![forbid(unsafe_code)]
+
 #[cfg(feature = "exhaust")]
 pub mod exhaust;
 pub mod qemu;

@@ -14,6 +14,8 @@
 //!
 //! What is modelled and what is not: docs/internals/simulator.md.
 
+#![forbid(unsafe_code)]
+
 mod checks;
 mod checksums;
 mod client;

@@ -1,5 +1,7 @@
 //! Tests in machines with a kernel of their own (`blkrepl_tests::vm`). `tests/run` runs them.
 
+#![forbid(unsafe_code)]
+
 /// Makes a module with a test for each way to map a volume. The long run finds ublk's tests by their last word.
 macro_rules! on_ways {
     ($name:ident, [$($word:ident),*], $test:expr) => {

@@ -1,6 +1,8 @@
 //! Process tests that `cargo test` runs: they need no root and no package, and none is ever skipped. They belong to the
 //! package `blkrepl`, so that cargo builds the program that they drive.
 
+#![forbid(unsafe_code)]
+
 mod activation;
 mod bad_input;
 mod by_id;

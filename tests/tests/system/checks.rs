@@ -1,6 +1,8 @@
 //! What cargo's tools say of the sources, and the programs that only cargo can run.
 
 use std::collections::BTreeSet;
+use std::hint::black_box;
+use std::panic::catch_unwind;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -28,12 +30,28 @@ fn fmt() -> Result<()> {
     cargo("fmt --all --check")?.ok().map(drop)
 }
 
+/// In the gate, `tests/rustc` has had clippy compile the tests, and cargo repeats the warnings of that build.
 #[test]
 fn clippy() -> Result<()> {
-    // `--all-targets` leaves out the tests that `cargo test` does.
-    ["--all-targets", "--test=*"]
-        .into_iter()
-        .try_for_each(|targets| build("clippy", &format!("--workspace {targets} -- -D warnings")))
+    let command = if cfg!(clippy) { "build" } else { "clippy" };
+    let mut warnings = BTreeSet::new();
+    // `--tests` leaves out the tests that `cargo test` does.
+    for targets in ["--lib --bins --tests --bench=* --examples", "--test=*"] {
+        let words = format!("--workspace {targets} --message-format json");
+        for line in run(binary::cargo(command)?.args(words.split(' ')), LIMIT)?.ok()?.stdout.lines() {
+            let told: serde_json::Value = serde_json::from_str(line)?;
+            warnings.extend(told["message"]["rendered"].as_str().map(str::to_owned));
+        }
+    }
+    ensure!(warnings.is_empty(), "{}", String::from_iter(warnings));
+    Ok(())
+}
+
+/// `tests/rustc` takes checks out of crates that forbid unsafe code, such as this one.
+#[test]
+fn safe_crates_keep_their_assertions_and_overflow_checks() {
+    assert!(catch_unwind(|| debug_assert!(black_box(false))).is_err());
+    assert!(catch_unwind(|| black_box(u8::MAX) + 1).is_err());
 }
 
 /// The replication core uses no clock, socket, file, thread or unordered map.

@@ -1,5 +1,7 @@
 //! Process tests that need root, other programs, or more time than `cargo test` has. `tests/run` runs them.
 
+#![forbid(unsafe_code)]
+
 mod admin_access;
 mod adopt;
 mod allocation;
