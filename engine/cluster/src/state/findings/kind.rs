@@ -46,8 +46,18 @@ pub enum Nature {
     Leaderless,
 }
 
+/// What the table says about one kind.
+struct Row {
+    word: &'static str,
+    severity: Severity,
+    about: About,
+    nature: Nature,
+    level: Level,
+    label: &'static str,
+}
+
 macro_rules! finding_kinds {
-    ($($name:ident = $word:literal, $severity:ident, $about:ident, $nature:ident, $label:literal;)*) => {
+    ($($name:ident = $word:literal, $severity:ident, $about:ident, $nature:ident, $level:ident, $label:literal;)*) => {
         /// The kind of a finding.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "docs/how-to/health.md has the table")]
@@ -59,9 +69,16 @@ macro_rules! finding_kinds {
             /// All kinds.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            fn row(self) -> (&'static str, Severity, About, Nature, &'static str) {
+            fn row(self) -> Row {
                 match self {
-                    $(Self::$name => ($word, Severity::$severity, About::$about, Nature::$nature, $label),)*
+                    $(Self::$name => Row {
+                        word: $word,
+                        severity: Severity::$severity,
+                        about: About::$about,
+                        nature: Nature::$nature,
+                        level: Level::$level,
+                        label: $label,
+                    },)*
                 }
             }
         }
@@ -69,86 +86,87 @@ macro_rules! finding_kinds {
 }
 
 // Findings of equal severity are shown in the order of this table. The cluster state stores a kind by its word.
+// A new kind needs a feature level that is not released yet, because older releases cannot read its word.
 finding_kinds! {
-    NotFormed = "not_formed", Bad, Cluster, Leaderless, "not formed";
-    NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
-    NotServed = "not_served", Bad, Volume, Fact, "not served";
-    WritesFail = "writes_fail", Bad, Volume, Fact, "writes fail";
-    BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
-    RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
-    PinnedSnapshotLost = "pinned_snapshot_lost", Bad, Volume, Fact, "pinned snapshot lost";
-    SharedCertificate = "shared_certificate", Bad, Cluster, Fact, "two machines with one certificate";
-    MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites claim to be the source";
-    MirrorDiverged = "mirror_diverged", Bad, Mirror, Fact, "mirror diverged";
-    ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
-    ServiceDown = "service_down", Bad, Service, Fact, "service down";
-    RollingBack = "rolling_back", Warn, Volume, Fact, "rolling back";
-    NoLeader = "no_leader", Warn, Cluster, Leaderless, "no leader";
-    NodeDown = "node_down", Warn, Node, Fact, "node unreachable";
-    Maintenance = "maintenance", Warn, Cluster, Fact, "maintenance mode";
-    NodeRefused = "node_refused", Warn, Node, Fact, "release refused";
-    PathDown = "path_down", Warn, Node, Fact, "network path down";
-    ReplicaFailed = "replica_failed", Warn, Replica, Fact, "replica failed";
-    FileDeleted = "file_deleted", Warn, Replica, Fact, "file deleted";
-    Degraded = "degraded", Warn, Replica, Fact, "degraded";
-    CopiesDiffer = "copies_differ", Warn, Volume, Fact, "copies differ";
-    DiskRots = "disk_rots", Warn, Replica, Risk, "disk returns wrong data";
-    ChecksumsMissing = "checksums_missing", Warn, Volume, Risk, "checksums missing";
-    ServiceNotReady = "service_not_ready", Warn, Service, Fact, "service not ready";
-    ServiceForced = "service_forced", Warn, Service, Risk, "ended by force";
-    QuorumAtRisk = "quorum_at_risk", Warn, Cluster, Fact, "quorum at risk";
-    NoWitness = "no_witness", Warn, Cluster, Risk, "no witness";
-    Unfinished = "unfinished", Warn, Volume, Fact, "unfinished";
-    OneCopy = "one_copy", Warn, Volume, Risk, "one copy";
-    FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
-    NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
-    NoStandby = "no_standby", Warn, Service, Risk, "no spare node";
-    ZoneQuorum = "zone_quorum", Warn, Cluster, Risk, "quorum in one zone";
-    OneZone = "one_zone", Warn, Volume, Risk, "in one zone";
-    ServiceInOneZone = "service_in_one_zone", Warn, Service, Risk, "service in one zone";
-    NoZone = "no_zone", Warn, Node, Risk, "no zone";
-    HostSilent = "host_silent", Warn, Volume, Fact, "writer silent";
-    NoKeeper = "no_keeper", Warn, Node, Fact, "no keeper";
-    DeviceWaits = "device_waits", Warn, Node, Fact, "device waits";
-    DeviceWarning = "device_warning", Warn, Node, Fact, "device warning";
-    TwoWriters = "two_writers", Warn, Volume, Fact, "two writers";
-    TwoAddresses = "two_addresses", Warn, Volume, Risk, "written from two addresses";
-    ClientCertificate = "client_certificate", Warn, Cluster, Risk, "client certificate ends";
-    IssuerExpired = "issuer_expired", Warn, Cluster, Risk, "issuer expired";
-    MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
-    MirrorDiffers = "mirror_differs", Warn, Mirror, Fact, "sites differ";
-    MirrorFarSite = "mirror_far_site", Warn, Mirror, Fact, "far site in trouble";
-    MirrorBlocked = "mirror_blocked", Warn, Mirror, Fact, "mirror blocked";
-    MirrorBehind = "mirror_behind", Warn, Mirror, Fact, "mirror behind";
-    MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, "mirror incomplete";
-    MirrorServices = "mirror_services", Warn, Mirror, Risk, "services do not match";
-    BackupDamaged = "backup_damaged", Warn, Volume, Fact, "backup damaged";
-    BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
-    BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
-    BackupMissing = "backup_missing", Warn, Volume, Fact, "no backup yet";
-    HalfProtected = "half_protected", Warn, Service, Risk, "half protected";
-    Unprotected = "unprotected", Warn, Volume, Risk, "unprotected";
-    ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
-    SnapshotDamaged = "snapshot_damaged", Warn, Volume, Risk, "snapshot damaged";
-    SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, "snapshot evicted";
-    SnapshotSpaceLow = "snapshot_space_low", Warn, Volume, Risk, "snapshot space low";
-    PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
-    PoolFull = "pool_full", Warn, Node, Fact, "pool nearly full";
-    Overfill = "overfill", Warn, Node, Risk, "may overfill";
-    SlowStore = "slow_store", Warn, Node, Risk, "slow cluster state";
-    NoSentry = "no_sentry", Warn, Node, Fact, "no sentry";
-    Demoted = "demoted", Busy, Volume, Fact, "demoted";
-    Relocating = "relocating", Busy, Volume, Fact, "replica moves";
-    MirrorPaused = "mirror_paused", Busy, Mirror, Fact, "mirror paused";
-    Drained = "drained", Busy, Node, Fact, "drained";
-    ServicePaused = "service_paused", Busy, Service, Fact, "paused";
+    NotFormed = "not_formed", Bad, Cluster, Leaderless, HEALTH, "not formed";
+    NoQuorum = "no_quorum", Bad, Cluster, Leaderless, HEALTH, "no quorum";
+    NotServed = "not_served", Bad, Volume, Fact, HEALTH, "not served";
+    WritesFail = "writes_fail", Bad, Volume, Fact, STORE_2, "writes fail";
+    BadBlocks = "bad_blocks", Bad, Volume, Fact, CHECKSUMS, "bad blocks";
+    RollbackStuck = "rollback_stuck", Bad, Volume, Fact, SNAPSHOTS, "rollback stuck";
+    PinnedSnapshotLost = "pinned_snapshot_lost", Bad, Volume, Fact, STORE_2, "pinned snapshot lost";
+    SharedCertificate = "shared_certificate", Bad, Cluster, Fact, ISSUERS, "two machines with one certificate";
+    MirrorSplit = "mirror_split", Bad, Mirror, Fact, MIRRORS, "both sites claim to be the source";
+    MirrorDiverged = "mirror_diverged", Bad, Mirror, Fact, MIRROR_CHOICES, "mirror diverged";
+    ServiceGivenUp = "service_given_up", Bad, Service, Fact, HEALTH, "service given up";
+    ServiceDown = "service_down", Bad, Service, Fact, HEALTH, "service down";
+    RollingBack = "rolling_back", Warn, Volume, Fact, SNAPSHOTS, "rolling back";
+    NoLeader = "no_leader", Warn, Cluster, Leaderless, HEALTH, "no leader";
+    NodeDown = "node_down", Warn, Node, Fact, HEALTH, "node unreachable";
+    Maintenance = "maintenance", Warn, Cluster, Fact, HEALTH, "maintenance mode";
+    NodeRefused = "node_refused", Warn, Node, Fact, HEALTH, "release refused";
+    PathDown = "path_down", Warn, Node, Fact, HEALTH, "network path down";
+    ReplicaFailed = "replica_failed", Warn, Replica, Fact, HEALTH, "replica failed";
+    FileDeleted = "file_deleted", Warn, Replica, Fact, SPECS, "file deleted";
+    Degraded = "degraded", Warn, Replica, Fact, HEALTH, "degraded";
+    CopiesDiffer = "copies_differ", Warn, Volume, Fact, HEALTH, "copies differ";
+    DiskRots = "disk_rots", Warn, Replica, Risk, CHECKSUMS, "disk returns wrong data";
+    ChecksumsMissing = "checksums_missing", Warn, Volume, Risk, CHECKSUMS, "checksums missing";
+    ServiceNotReady = "service_not_ready", Warn, Service, Fact, HEALTH, "service not ready";
+    ServiceForced = "service_forced", Warn, Service, Risk, HEALTH, "ended by force";
+    QuorumAtRisk = "quorum_at_risk", Warn, Cluster, Fact, HEALTH, "quorum at risk";
+    NoWitness = "no_witness", Warn, Cluster, Risk, HEALTH, "no witness";
+    Unfinished = "unfinished", Warn, Volume, Fact, SPECS, "unfinished";
+    OneCopy = "one_copy", Warn, Volume, Risk, HEALTH, "one copy";
+    FirstSync = "first_sync", Warn, Volume, Fact, HEALTH, "first sync";
+    NoTakeover = "no_takeover", Warn, Volume, Fact, HEALTH, "no takeover";
+    NoStandby = "no_standby", Warn, Service, Risk, HEALTH, "no spare node";
+    ZoneQuorum = "zone_quorum", Warn, Cluster, Risk, FLEET, "quorum in one zone";
+    OneZone = "one_zone", Warn, Volume, Risk, FLEET, "in one zone";
+    ServiceInOneZone = "service_in_one_zone", Warn, Service, Risk, FLEET, "service in one zone";
+    NoZone = "no_zone", Warn, Node, Risk, FLEET, "no zone";
+    HostSilent = "host_silent", Warn, Volume, Fact, FLEET, "writer silent";
+    NoKeeper = "no_keeper", Warn, Node, Fact, FLEET, "no keeper";
+    DeviceWaits = "device_waits", Warn, Node, Fact, FLEET, "device waits";
+    DeviceWarning = "device_warning", Warn, Node, Fact, FLEET, "device warning";
+    TwoWriters = "two_writers", Warn, Volume, Fact, FLEET, "two writers";
+    TwoAddresses = "two_addresses", Warn, Volume, Risk, ISSUERS, "written from two addresses";
+    ClientCertificate = "client_certificate", Warn, Cluster, Risk, FLEET, "client certificate ends";
+    IssuerExpired = "issuer_expired", Warn, Cluster, Risk, ISSUERS, "issuer expired";
+    MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, MIRRORS, "mirror changes direction";
+    MirrorDiffers = "mirror_differs", Warn, Mirror, Fact, MIRROR_CARE, "sites differ";
+    MirrorFarSite = "mirror_far_site", Warn, Mirror, Fact, MIRROR_CARE, "far site in trouble";
+    MirrorBlocked = "mirror_blocked", Warn, Mirror, Fact, MIRRORS, "mirror blocked";
+    MirrorBehind = "mirror_behind", Warn, Mirror, Fact, MIRRORS, "mirror behind";
+    MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, MIRRORS, "mirror incomplete";
+    MirrorServices = "mirror_services", Warn, Mirror, Risk, MIRROR_CARE, "services do not match";
+    BackupDamaged = "backup_damaged", Warn, Volume, Fact, PLANS, "backup damaged";
+    BackupFailed = "backup_failed", Warn, Volume, Fact, SNAPSHOTS, "backup failed";
+    BackupOverdue = "backup_overdue", Warn, Volume, Fact, SNAPSHOTS, "backup overdue";
+    BackupMissing = "backup_missing", Warn, Volume, Fact, PLANS, "no backup yet";
+    HalfProtected = "half_protected", Warn, Service, Risk, PLANS, "half protected";
+    Unprotected = "unprotected", Warn, Volume, Risk, PLANS, "unprotected";
+    ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, SNAPSHOTS, "snapshot overdue";
+    SnapshotDamaged = "snapshot_damaged", Warn, Volume, Risk, STORE_2, "snapshot damaged";
+    SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, SNAPSHOTS, "snapshot evicted";
+    SnapshotSpaceLow = "snapshot_space_low", Warn, Volume, Risk, SNAPSHOTS, "snapshot space low";
+    PoolUnusable = "pool_unusable", Warn, Node, Fact, HEALTH, "pool unusable";
+    PoolFull = "pool_full", Warn, Node, Fact, SPECS, "pool nearly full";
+    Overfill = "overfill", Warn, Node, Risk, HEALTH, "may overfill";
+    SlowStore = "slow_store", Warn, Node, Risk, HEALTH, "slow cluster state";
+    NoSentry = "no_sentry", Warn, Node, Fact, MANY_VOLUMES, "no sentry";
+    Demoted = "demoted", Busy, Volume, Fact, HEALTH, "demoted";
+    Relocating = "relocating", Busy, Volume, Fact, FLEET, "replica moves";
+    MirrorPaused = "mirror_paused", Busy, Mirror, Fact, MIRRORS, "mirror paused";
+    Drained = "drained", Busy, Node, Fact, HEALTH, "drained";
+    ServicePaused = "service_paused", Busy, Service, Fact, HEALTH, "paused";
 }
 
 impl FindingKind {
     /// The kind's word in JSON, in metrics and on the command line.
     #[must_use]
     pub fn word(self) -> &'static str {
-        self.row().0
+        self.row().word
     }
 
     /// The kind with this word, if this release knows it.
@@ -160,19 +178,19 @@ impl FindingKind {
     /// The severity of the kind's findings.
     #[must_use]
     pub fn severity(self) -> Severity {
-        self.row().1
+        self.row().severity
     }
 
     /// What the kind's findings are about.
     #[must_use]
     pub fn about(self) -> About {
-        self.row().2
+        self.row().about
     }
 
     /// Whether the kind's findings are recorded, and can be accepted.
     #[must_use]
     pub fn nature(self) -> Nature {
-        self.row().3
+        self.row().nature
     }
 
     /// True if only the primary's list of snapshots tells whether a finding of this kind exists.
@@ -193,57 +211,12 @@ impl FindingKind {
     /// The feature level from which the cluster state may name this kind.
     #[must_use]
     pub fn level(self) -> Level {
-        if matches!(self, Self::BadBlocks | Self::DiskRots | Self::ChecksumsMissing) {
-            return Level::CHECKSUMS;
-        }
-        if matches!(self, Self::BackupDamaged | Self::BackupMissing | Self::HalfProtected | Self::Unprotected)
-        {
-            return Level::PLANS;
-        }
-        if matches!(
-            self,
-            Self::ZoneQuorum
-                | Self::OneZone
-                | Self::ServiceInOneZone
-                | Self::NoZone
-                | Self::Relocating
-                | Self::HostSilent
-                | Self::TwoWriters
-                | Self::NoKeeper
-                | Self::DeviceWaits
-                | Self::DeviceWarning
-                | Self::ClientCertificate
-        ) {
-            return Level::FLEET;
-        }
-        if matches!(self, Self::IssuerExpired | Self::SharedCertificate | Self::TwoAddresses) {
-            return Level::ISSUERS;
-        }
-        if self == Self::NoSentry {
-            return Level::MANY_VOLUMES;
-        }
-        if matches!(self, Self::PinnedSnapshotLost | Self::SnapshotDamaged | Self::WritesFail) {
-            return Level::STORE_2;
-        }
-        if matches!(self, Self::Unfinished | Self::PoolFull | Self::FileDeleted) {
-            return Level::SPECS;
-        }
-        if self == Self::MirrorDiverged {
-            return Level::MIRROR_CHOICES;
-        }
-        if matches!(self, Self::MirrorDiffers | Self::MirrorFarSite | Self::MirrorServices) {
-            return Level::MIRROR_CARE;
-        }
-        if self.about() == About::Mirror {
-            return Level::MIRRORS;
-        }
-        let is_later = self.needs_inventory() || matches!(self, Self::BackupFailed | Self::BackupOverdue);
-        if is_later { Level::SNAPSHOTS } else { Level::HEALTH }
+        self.row().level
     }
 
     /// A few words that stand before a list of names, as in "degraded: db, wal".
     #[must_use]
     pub fn label(self) -> &'static str {
-        self.row().4
+        self.row().label
     }
 }
