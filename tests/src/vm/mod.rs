@@ -204,11 +204,14 @@ impl Vm {
     /// Runs a script behind the functions of `guest/common.sh`, and with what is `given`: variables, as a shell sets
     /// them. What it printed.
     ///
+    /// The script is ended when it begins no command for `limit`, or has run for three times as long. So a script that
+    /// advances slowly on a busy machine does not count as one that hangs.
+    ///
     /// # Errors
     /// What it says is wrong, or as [`run`](Self::run).
     pub fn run_script(&self, given: &str, script: &str, limit: Duration) -> Result<String> {
-        let done = self.run(&format!("{given}\n{COMMON}\n{script}"), limit);
-        let done = done.with_context(|| self.consoles())?;
+        let job = self.start(&format!("{given}\n{COMMON}\n{script}"), 3 * limit)?;
+        let done = self.finish_script(&job, limit).with_context(|| self.consoles())?;
         // The script is too long to be repeated in a message.
         // Its last complaint comes first, because a summary of failures keeps only the first lines.
         let complaints = done.stderr.split("== the state of the machine").next().unwrap_or_default();
@@ -216,6 +219,26 @@ impl Vm {
         let said = || format!("exit code {}: {last}\n{}\n{}", done.code(), done.stdout, done.stderr);
         ensure!(done.code() == 0, "{}\n{}", said(), self.consoles());
         Ok(done.stdout)
+    }
+
+    /// Waits for a script while its trace grows. The script writes each command that it begins to the log.
+    fn finish_script(&self, job: &Job, limit: Duration) -> Result<Finished> {
+        let mut traced = 0;
+        let mut advanced = Instant::now();
+        while advanced.elapsed() < limit {
+            if let Some(finished) = self.poll(job)? {
+                return Ok(finished);
+            }
+            let len = fs::metadata(self.log()).context("the machine's log")?.len();
+            if len != traced {
+                traced = len;
+                advanced = Instant::now();
+            }
+        }
+        // On this signal, the script tells the state of the machine.
+        self.run("kill $(</run/vm/script.pid)", STEP_LIMIT)?;
+        let done = self.finish(job)?;
+        bail!("the script has begun no command for {limit:?}\n{}\n{}", done.stdout, done.stderr)
     }
 
     /// Starts a command, which is ended in the machine after `limit`.
@@ -246,15 +269,23 @@ impl Vm {
     /// If it runs into its limit, or the machine ends before it.
     pub fn finish(&self, job: &Job) -> Result<Finished> {
         loop {
-            if let Some(finished) = self.finished(job)? {
+            if let Some(finished) = self.poll(job)? {
                 return Ok(finished);
             }
-            self.ensure_runs().with_context(|| format!("while {} ran", job.shown))?;
-            if Instant::now() >= job.deadline {
-                bail!("the machine does not answer; it was to run {}\n{}", job.shown, self.consoles());
-            }
-            std::thread::sleep(POLL);
         }
+    }
+
+    /// What a command left, if it has ended. Otherwise waits a moment.
+    fn poll(&self, job: &Job) -> Result<Option<Finished>> {
+        if let Some(finished) = self.finished(job)? {
+            return Ok(Some(finished));
+        }
+        self.ensure_runs().with_context(|| format!("while {} ran", job.shown))?;
+        if Instant::now() >= job.deadline {
+            bail!("the machine does not answer; it was to run {}\n{}", job.shown, self.consoles());
+        }
+        std::thread::sleep(POLL);
+        Ok(None)
     }
 
     /// Cuts the power of several machines, as nearly at once as can be: none runs any more when the first disk loses

@@ -77,6 +77,12 @@ fn commands(vm: &Vm) -> Result<()> {
     let late = vm.run("echo begun; sleep 100", Duration::from_secs(1));
     let reason = late.err().map(|reason| reason.to_string()).unwrap_or_default();
     ensure!(reason.contains("still ran") && reason.contains("begun"), "{reason}");
+    // A script may run beyond its limit while it advances. One that hangs is ended, and tells who waits.
+    let limit = Duration::from_secs(5);
+    vm.run_script("", "for _ in {1..6}; do sleep 1; done", limit)?;
+    let hung = vm.run_script("", "sleep 100", limit);
+    let reason = hung.err().map(|reason| format!("{reason:#}")).unwrap_or_default();
+    ensure!(reason.contains("begun no command") && reason.contains("the state of the machine"), "{reason}");
     // Side by side: the first waits for the second.
     let first = vm.start("until [ -e /run/second ]; do sleep 0.1; done; echo waited", LIMIT)?;
     ensure!(vm.finished(&first)?.is_none(), "a command that waits has ended");

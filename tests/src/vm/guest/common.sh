@@ -26,6 +26,8 @@ tell() {
 }
 trap 'tell $?' EXIT
 trap 'exit 124' TERM
+# The agent's `timeout`, which passes a signal on to all processes of the script.
+echo $PPID >/run/vm/script.pid
 exec 7>/dev/vm-log
 BASH_XTRACEFD=7
 set -x
