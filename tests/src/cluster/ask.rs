@@ -268,6 +268,29 @@ impl Cluster {
         })
     }
 
+    /// Checks that `former`, a primary that was replaced and has returned, has not taken its role back by itself. On a
+    /// busy machine its successor can lose the lease, and then a second failover rightly makes it primary.
+    ///
+    /// # Errors
+    /// If `former` is the primary in `status`, and the history has no failover to it as the last change of the primary.
+    pub fn check_role_not_taken_back(&self, former: &str, status: &VolumeStatus) -> Result<()> {
+        if status.primary.as_deref() != Some(former) {
+            return Ok(());
+        }
+        wait_for(&format!("the failover that gave {former} its role back"), FAILOVER_LIMIT, || {
+            let history = self.cli(former, &["events", "--cluster", "--json"])?.ok()?;
+            let mut changes: Vec<serde_json::Value> = serde_json::from_str(&history.stdout)?;
+            changes.retain(|entry| entry["volume"] == self.volume());
+            changes.retain(|entry| matches!(entry["kind"].as_str(), Some("failover" | "moved" | "promoted")));
+            let last = changes.last().context("the history has no change of the primary")?;
+            ensure!(
+                last["kind"] == "failover" && last["node"] == former,
+                "{former} took its old role back: {last}"
+            );
+            Ok(())
+        })
+    }
+
     /// The data node that is not primary.
     ///
     /// # Errors

@@ -61,7 +61,7 @@ fn one_round(
     let report = load.stop()?;
     let partial_report = partial_load.stop()?;
     if was_primary {
-        ensure!(synced.primary.as_deref() != Some(&victim), "{victim} took its old role back");
+        cluster.check_role_not_taken_back(&victim, &synced)?;
     } else {
         ensure!(
             synced.primary == before.primary,

@@ -27,7 +27,7 @@ fn lose_one(cluster: &mut Cluster, verifier: &mut Verifier, victim: &str) -> Res
     let report = load.stop()?;
     ensure!(status.in_sync.len() == 3, "in sync are {:?}", status.in_sync);
     if was_primary {
-        ensure!(status.primary.as_deref() != Some(victim), "{victim} took its old role back");
+        cluster.check_role_not_taken_back(victim, &status)?;
     }
     measured("three_replicas", &format!("{victim} killed: outage {}", human(report.stall_max)));
     verifier.verify()?;
