@@ -70,7 +70,6 @@ pub mod paths;
 pub mod plans;
 pub mod protection;
 pub mod recovery;
-pub mod refusal;
 #[cfg(feature = "remote")]
 pub mod remote;
 pub mod render;
@@ -95,7 +94,7 @@ pub mod when;
 pub mod why;
 
 pub use admin::Admin;
-pub use blkrepl_cluster::{Duty, NodeKind};
+pub use blkrepl_cluster::{Duty, NodeKind, refusal};
 pub use blkrepl_core::types::{Durability, ReplicaState, Role};
 
 pub use differences::Differences;

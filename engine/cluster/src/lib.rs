@@ -13,6 +13,7 @@
 //! - [`security`]: the keys of the nodes and clients that are admitted; [`secrecy`]: which texts hold passwords;
 //! - [`shared_map`]: the map that makes a copy of the state cheap;
 //! - [`Refused`]: why something is not allowed; [`older`]: the same in the words of older releases;
+//!   [`refusal`]: what a client or a job is told, with a kind for programs;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
 //!
 //! All replicated data is defined below `state`, and only `apply` changes it.
@@ -34,11 +35,13 @@ pub mod health;
 pub mod history;
 pub mod lease;
 pub mod level;
+pub mod listing;
 #[cfg(test)]
 mod model;
 pub mod notify;
 pub mod older;
 pub mod quote;
+pub mod refusal;
 mod refused;
 mod retention;
 pub mod secrecy;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::FindingKind as K;
-use super::words::listed;
+use super::listed;
 use crate::issued::Issued;
 use crate::security::{SharedCertificate, TlsView};
 

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::health::OpenFinding;
 
+use super::listed;
 use super::mirrors::{self, is_standby, mirror_of};
-use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::devices::DeviceTrouble;
 use crate::paths::{PathState, PathView};

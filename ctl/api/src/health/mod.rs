@@ -32,9 +32,10 @@ pub use blkrepl_cluster::health::{
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
 pub use backups::quoted;
+pub use blkrepl_cluster::listing::listed;
 pub use judge::{judge, judge_with_record};
 pub use mirrors::{is_standby, mirror_line, mirror_of};
-pub use words::{level_word, listed, report, what_stops};
+pub use words::{level_word, report, what_stops};
 
 impl StatusView {
     /// The cluster's health. A node of an earlier release reports none, so its status is judged here, without a

@@ -3,18 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use blkrepl_cluster::listing::listed;
+
 use super::{ALIKE_MAX, FEW_VOLUMES_MAX, Finding, FindingKind, HealthView, Loss, Nature, Risk, Severity};
 use crate::StatusView;
-
-/// The most names that a list shows. Further names are only counted.
-const NAMES_MAX: usize = 3;
-
-/// `a, b, c and 2 more`.
-pub fn listed(names: &[impl AsRef<str>]) -> String {
-    let (told, more) = names.split_at(names.len().min(NAMES_MAX));
-    let told = told.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
-    if more.is_empty() { told } else { format!("{told} and {} more", more.len()) }
-}
 
 /// Subject and verb of a phrase: `db is`, `db and wal are`, `7 volumes are`. `verbs` has the singular and the plural.
 fn subject(names: &[&str], kind: &str, verbs: [&str; 2]) -> Option<String> {

@@ -1,9 +1,11 @@
 //! Why a request is refused or fails: a kind for programs, a text for people.
 
-use blkrepl_cluster::{Level, Mistake, Refused};
 use blkrepl_core::replica::CommandError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+
+use crate::level::Level;
+use crate::refused::{Mistake, Refused};
 
 /// The kind of a refusal, for programs to match on. Documented in docs/reference/cli.md; kinds are only ever added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +113,7 @@ impl Refusal {
         known.sort_unstable();
         RefusalKind::NotFound.with(if known.is_empty() {
             format!("no volume is named '{name}'; there are none yet (blkrepl volume create)")
-        } else if known.len() > blkrepl_cluster::health::FEW_VOLUMES_MAX {
+        } else if known.len() > crate::health::FEW_VOLUMES_MAX {
             format!("no volume is named '{name}'; `blkrepl volume list` shows the {} volumes", known.len())
         } else {
             format!("no volume is named '{name}'; there are: {}", known.join(", "))
