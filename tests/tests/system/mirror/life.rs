@@ -24,6 +24,13 @@ fn check_closed(fleet: &Fleet, site: Site, words: &str) -> Result<()> {
     Ok(())
 }
 
+/// Pauses the mirror at its source. A pass that has begun may still cut its point after the command has answered. The
+/// standby hears of the pause only between two passes.
+fn pause(fleet: &Fleet, source: Site, standby: Site) -> Result<()> {
+    source.must(fleet, "mirror pause shop")?;
+    standby.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true).map(drop)
+}
+
 #[test]
 fn a_mirror_is_made_changed_and_deleted() {
     with_sites("mirror_life", [NEAR, FAR], 8 * MIB, |fleet| {
@@ -84,8 +91,7 @@ fn a_mirror_is_made_changed_and_deleted() {
         NEAR.must(fleet, "mirror set shop --alert-after 1m")?;
         model.check_arrives(fleet, FAR)?;
 
-        NEAR.must(fleet, "mirror pause shop")?;
-        FAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true)?;
+        pause(fleet, NEAR, FAR)?;
         for site in [FAR, NEAR] {
             if site == NEAR {
                 site.wait(fleet, "the news", |mirror| {
@@ -136,7 +142,7 @@ fn a_pass_goes_on_when_either_primary_dies_in_its_middle() {
         far.wait_in_sync(fleet)?;
         for site in [near, far] {
             far.wait_caught_up(fleet)?;
-            near.must(fleet, "mirror pause shop")?;
+            pause(fleet, near, far)?;
             let whole = model.clone();
             model.fill(fleet, near, 6 * MIB)?;
             near.must(fleet, "mirror resume shop")?;
@@ -164,8 +170,7 @@ fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
         NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
         refused(&NEAR.ask(fleet, "mirror follow shop --yes")?, &["takeover"])?;
         FAR.wait_caught_up(fleet)?;
-        NEAR.must(fleet, "mirror pause shop")?;
-        FAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true)?;
+        pause(fleet, NEAR, FAR)?;
         let mut lost = model.clone();
         lost.draws += 1000;
         let unsent = lost.touch(fleet, NEAR, 128)?;
@@ -219,7 +224,7 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
         model.fill(fleet, NEAR, 4 * MIB)?;
         NEAR.mirror_to(fleet, FAR, "--every 1s", "--reuse")?;
         FAR.wait_caught_up(fleet)?;
-        NEAR.must(fleet, "mirror pause shop")?;
+        pause(fleet, NEAR, FAR)?;
         let whole = model.clone();
         let ballast = place.join("ballast");
         ensure!(std::fs::write(&ballast, vec![1; 400 * MIB]).is_err(), "the disk is not full");
@@ -254,7 +259,7 @@ fn a_pass_that_outgrows_the_snapshot_space_evicts_none_of_the_standbys_snapshots
             kept.push((name, model.clone()));
             model.touch(fleet, NEAR, 8)?;
         }
-        NEAR.must(fleet, "mirror pause shop")?;
+        pause(fleet, NEAR, FAR)?;
         model.fill(fleet, NEAR, 12 * MIB)?;
         NEAR.must(fleet, "mirror resume shop")?;
         model.check_arrives(fleet, FAR)?;
