@@ -154,9 +154,10 @@ fn wanted_voters(
     // A sole voter should be the last node to be switched off, and should hold data: avoid a drained node or a witness.
     let is_witness = |node: &NodeRecord| node.kind == NodeKind::Witness;
     let fails_alone = |node: &NodeRecord| count == 1 && (is_witness(node) || !state.does_full_part(node.id));
+    // Among several voters, a witness comes before a data node that votes already: without a vote, it would do nothing.
     able.sort_by_key(|node| {
         let seen = seen(node.id);
-        (!seen.answers, fails_alone(node), !seen.leads, !votes(node), !is_witness(node), node.id)
+        (!seen.answers, fails_alone(node), !seen.leads, !is_witness(node), !votes(node), node.id)
     });
     able.iter().find(|node| !state.only_votes(node.id))?;
     let mut wanted = BTreeSet::new();
@@ -234,6 +235,12 @@ mod tests {
         let mut old = state(4);
         old.level = Level::TENURES;
         assert_eq!(wanted(&old, &[1, 2, 3], &[], &[]), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn a_witness_that_joins_three_data_nodes_gets_a_vote() {
+        assert_eq!(wanted(&state(4), &[1, 2, 4], &[], &[]), [1, 2, 3]);
+        assert_eq!(wanted(&state(4), &[1, 2, 4], &[3], &[]), [1, 2, 4], "it does not answer");
     }
 
     #[test]
