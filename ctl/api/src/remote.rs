@@ -29,6 +29,8 @@ pub(crate) type Stream = TlsStream<TcpStream>;
 
 /// For each folder, the node that has answered last. So the steps of one command go to one node.
 static LAST: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
+/// For each folder that cannot be written, the nodes that its file lacks.
+static UNSAVED: Mutex<BTreeMap<PathBuf, BTreeMap<String, String>>> = Mutex::new(BTreeMap::new());
 
 /// A client's folder, as `--admin` names it.
 #[derive(Clone, Copy, Debug)]
@@ -108,6 +110,10 @@ impl<'a> Folder<'a> {
                 _ => return Err(wrong(format!("write line {} like `n1 10.0.0.1:7100`", at + 1))),
             }
         }
+        let unsaved = UNSAVED.lock().unwrap_or_else(PoisonError::into_inner).get(self.dir).cloned();
+        let mut unsaved = unsaved.unwrap_or_default();
+        nodes.iter().for_each(|(name, _)| drop(unsaved.remove(name)));
+        nodes.extend(unsaved);
         nodes.retain(|(name, _)| self.node.is_none_or(|wanted| wanted == name));
         if nodes.is_empty() {
             return Err(wrong(format!(
@@ -127,7 +133,13 @@ impl<'a> Folder<'a> {
             return Ok(());
         }
         let added = Encoding::of(&saved).encode(&format!("\n{}", lines(&nodes)));
-        std::fs::File::options().append(true).open(file)?.write_all(&added)
+        let saved =
+            std::fs::File::options().append(true).open(file).and_then(|mut file| file.write_all(&added));
+        saved.inspect_err(|_| self.remember(nodes))
+    }
+
+    fn remember(self, nodes: BTreeMap<String, String>) {
+        UNSAVED.lock().unwrap_or_else(PoisonError::into_inner).insert(self.dir.into(), nodes);
     }
 }
 
@@ -195,7 +207,10 @@ mod tests {
             let all =
                 BTreeMap::from([("n1", "a:1"), ("n2", "b:1")].map(|(name, at)| (name.into(), at.into())));
             folder.learn(all.clone()).unwrap();
-            assert_eq!(folder.nodes(), Ok(Vec::from_iter(all)));
+            assert_eq!(folder.nodes(), Ok(Vec::from_iter(all.clone())));
+            std::fs::write(dir.path().join(NODES_FILE), saved).unwrap();
+            folder.remember(all.clone());
+            assert_eq!(folder.nodes(), Ok(Vec::from_iter(all)), "a folder that cannot be written");
         }
     }
 }

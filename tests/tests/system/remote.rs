@@ -248,6 +248,31 @@ fn machines_are_admitted_by_their_keys_and_commands_and_heartbeats_outlive_a_nod
 }
 
 #[test]
+fn a_host_learns_of_the_nodes_that_join_while_its_heartbeat_runs() {
+    with_fleet("heartbeat_learns", |fleet| {
+        set_up(fleet, &["n1"])?;
+        let wait_silent = |fleet: &Fleet, is_silent| {
+            wait_for("the host's state", SYNC_LIMIT, || {
+                let hosts = &fleet.status("n1")?.more["hosts"];
+                ensure!(hosts[0]["silent_s"].is_u64() == is_silent, "{hosts}");
+                Ok(())
+            })
+        };
+        wait_silent(fleet, true)?;
+        let mut command = Command::new(blkrepl()?);
+        command.args(["client", "heartbeat", "--admin"]).arg(fleet.home("host"));
+        let _beats = Proc::spawn("heartbeat", &mut command, &fleet.home("beat.log"))?;
+        wait_silent(fleet, false)?;
+        ["n2", "n3"].iter().try_for_each(|node| fleet.join(node, "n1", &[]))?;
+        wait_for("the new nodes", SYNC_LIMIT, || {
+            let known = fs::read_to_string(fleet.home("host/nodes"))?;
+            ensure!(known.contains("\nn2 ") && known.contains("\nn3 "), "{known}");
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn health_is_critical_while_two_machines_send_heartbeats_with_one_certificate() {
     with_fleet("shared_certificate", |fleet| {
         set_up(fleet, &["n1", "n2"])?;

@@ -105,6 +105,8 @@ impl Holder {
         let from = client.from;
         let mut read = BufReader::new(read);
         let mut has_greeted = false;
+        let newest_node = || self.cluster.state().nodes.keys().last().copied();
+        let greeted_with = newest_node();
         let refuse = |lack: NoRole| {
             self.trust.refusals.note(lack.reason, format_args!("{from}: its certificate {}", lack.why));
             Refusal::from(lack)
@@ -132,6 +134,8 @@ impl Holder {
             let request = request.map_err(|error| not_understood(&error));
             let request = request.and_then(|request| self.admit(&server, &sender, role, request));
             match request {
+                // A host learns of new nodes only from a greeting, so it has to connect again.
+                Ok(Request::Heartbeat(_)) if newest_node() != greeted_with => return Ok(()),
                 Ok(Request::Heartbeat(_)) => sleep(until_beat()).await,
                 Ok(Request::Hello(_)) if !has_greeted => has_greeted = true,
                 Ok(_) if rights == Rights::Change => {}

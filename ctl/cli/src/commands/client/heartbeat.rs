@@ -26,7 +26,8 @@ impl HeartbeatArgs {
         let mut progress = ProgressLine::default();
         loop {
             match heartbeat::beat(&invocation.socket) {
-                Ok(()) => progress.tell("the node has stopped, or has no quorum"),
+                Ok(()) => progress
+                    .tell("connects again: the node has stopped or has no quorum, or a node has joined"),
                 Err(why) if matches!(why.kind, RefusalKind::Denied | RefusalKind::Invalid) => {
                     return Err(why.into());
                 }
