@@ -9,7 +9,7 @@ pub const TYPED: &[&str] = &[
     "volume create", "volume set", "volume resize", "volume verify", "volume rename", "volume recreate",
     "volume add-replica", "volume remove-replica", "volume delete", "volume promote", "volume demote", "volume move",
     "volume detach", "volume grant", "volume formatted",
-    "pool add", "pool set", "pool empty", "pool remove", "node set", "node empty", "rebalance",
+    "pool add", "pool set", "pool empty", "pool remove", "node set", "node empty", "rebalance", "job cancel",
     "snapshot create", "snapshot delete", "snapshot rollback", "snapshot send", "snapshot receive", "snapshot schedule",
     "snapshot pin", "backup", "backup check", "backup pin", "backup delete", "backup forget", "restore",
     "backup plan", "backup run", "backup require",
@@ -45,6 +45,7 @@ pub const LOOKING: &[&str] = &[
     "config check", "node list", "node show", "node tokens", "volume list", "volume show", "volume on", "pool list",
     "snapshot list", "snapshot show", "backup list", "mirror list", "mirror show", "service list", "service show",
     "notify show", "notify test", "client list", "client key", "node key", "client heartbeat", "volume watch",
+    "job list", "job watch",
 ];
 
 /// Released commands that keep working, but that help, messages and manual do not use.

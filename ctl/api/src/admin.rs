@@ -102,7 +102,7 @@ impl Admin {
         request: &Request,
         timeout: Duration,
         volume: Option<&str>,
-        progress: &mut dyn FnMut(&str),
+        progress: &mut dyn FnMut(&Done),
     ) -> Result<Done, Refusal> {
         self.check_kept(request)?;
         let mut pause = STEP_INTERVAL.0;
@@ -113,10 +113,15 @@ impl Admin {
             if !done.again {
                 return Ok(done);
             }
-            progress(&done.text);
+            progress(&done);
             // Back off only while there is no progress: a node with many volumes needs many steps.
             let at = (done.volume, done.epoch);
-            pause = if at == reached { (pause * 2).min(STEP_INTERVAL.1) } else { STEP_INTERVAL.0 };
+            // A node that watches a job waits by itself.
+            pause = if at == reached && done.job.is_none() {
+                (pause * 2).min(STEP_INTERVAL.1)
+            } else {
+                STEP_INTERVAL.0
+            };
             reached = at;
             std::thread::sleep(pause);
             // Fail if the name no longer refers to the same volume: between two steps, another command may give the

@@ -7,8 +7,7 @@ use blkrepl_core::types::BLOCK_SIZE_DEFAULT;
 use serde::{Deserialize, Serialize};
 
 use crate::size::bytes;
-use crate::status::word;
-use crate::table::table;
+use crate::table::{table, word};
 use crate::verify::{FlawWord, date};
 
 /// The newest comparison of a mirror's sites.

@@ -196,6 +196,8 @@ pub fn sample() -> VolumeView {
         grants: None,
         tenure: None,
         life: Default::default(),
+        wish: None,
+        waits: None,
         relocation: None,
         attached: Some("n1".into()),
         epoch: 5,

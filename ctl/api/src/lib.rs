@@ -6,7 +6,7 @@
 //! io_uring.
 //!
 //! ```text
-//! request/, reply, refusal  what crosses the socket
+//! request/, reply           what crosses the socket
 //! client, admin             sends a request and waits for the reply; the questions that many commands share
 //! retry                     repeats a request while its refusal is temporary
 //! remote                    reaches a node from another machine
@@ -20,6 +20,7 @@
 //! devices                   what is wrong with the block devices of a machine
 //! changes                   the stream of `volume watch`
 //! capacity                  how much fits into a pool, with several copies
+//! jobs                      long work that the leader carries out; the wishes of volumes
 //! plans                     backup plans
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -60,6 +61,7 @@ pub mod history;
 pub mod hosts;
 pub mod intent;
 pub mod issued;
+pub mod jobs;
 pub mod keywords;
 pub mod labels;
 pub mod mirrors;
@@ -105,8 +107,9 @@ pub use settings::{OptionsChange, OptionsView, SettingsChange, SettingsView, Sha
 pub use spec::VolumeSpec;
 pub use status::{
     GrowthView, MissingView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SLOW_FLUSH_MS, StatusView,
-    Traffic, VolumeView, word,
+    Traffic, VolumeView,
 };
+pub use table::word;
 
 /// Lets serde omit a false flag, so that an earlier release that does not know the field still accepts the message.
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]

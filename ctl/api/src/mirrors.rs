@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::comparison::ComparisonView;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::size::bytes;
-use crate::status::word;
-use crate::table::table;
+use crate::table::{table, word};
 use crate::time::span;
 use crate::verify::date;
 

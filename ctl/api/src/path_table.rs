@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::paths::{Carries, PathState, RouteView};
-use crate::status::{NodeView, word};
-use crate::table::table;
+use crate::status::NodeView;
+use crate::table::{table, word};
 
 /// The table of paths in `status`, with a row for each listener. Empty if no node has a second address.
 pub(crate) fn list(nodes: &[NodeView]) -> String {

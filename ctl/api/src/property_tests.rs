@@ -216,6 +216,7 @@ prop_compose! {
             storage: Vec::new(),
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
             second: None, routes: Vec::new(), lacks_sentry: false, troubled_devices: Vec::new(), zone: None,
+            closed: false,
             votes, vote_only, tls, refusals,
         }
     }
@@ -266,7 +267,7 @@ prop_compose! {
     ) -> VolumeView {
         VolumeView {
             fill: None, grants: None, relocation: None, life: Default::default(),
-            tenure: None,
+            tenure: None, wish: None, waits: None,
             name, id, size, block_size, durability, settings, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None,
             options: OptionsView { sharing, ..Default::default() },
@@ -293,7 +294,7 @@ prop_compose! {
             ..security::TlsView::default() };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
             requires_backups: false, hosts: Vec::new(), lease_ms: Some(1500),
-            health: None, maintenance: None, mirrors: Vec::new() }
+            health: None, maintenance: None, mirrors: Vec::new(), jobs: Vec::new() }
     }
 }
 
@@ -302,7 +303,7 @@ prop_compose! {
         (volume, epoch, primary, text) in any::<(Option<String>, Option<u64>, Option<String>, String)>(),
         (size, again) in any::<(Option<u64>, bool)>(),
     ) -> Done {
-        Done { volume, epoch, primary, size, text, again }
+        Done { volume, epoch, primary, size, text, again, job: None }
     }
 }
 

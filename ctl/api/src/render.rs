@@ -5,6 +5,7 @@
 use crate::events::{EventRecord, format_wall};
 use crate::filter::VolumeFilter;
 use crate::health::{FEW_VOLUMES_MAX, mirror_line, mirror_of};
+use crate::jobs::WishView;
 use crate::size::bytes;
 use crate::storage::{NodeStorage, Room};
 use crate::table::table;
@@ -60,6 +61,10 @@ pub fn selection(view: &StatusView, filter: &VolumeFilter, all: bool) -> String 
     if !view.mirrors.is_empty() {
         out.push('\n');
         out.push_str(&crate::mirrors::list(&view.mirrors));
+    }
+    if !view.jobs.is_empty() {
+        out.push('\n');
+        out.push_str(&crate::jobs::list(&view.jobs));
     }
     out + &capacity(&view.nodes)
 }
@@ -262,6 +267,12 @@ pub fn volume(v: &VolumeView) -> String {
     );
     out.extend(v.life.blank.then_some("  blank: a driver may format it\n"));
     out.extend(v.options.lines().iter().map(|line| format!("  {line}\n")));
+    let is_unmet = |wish: &&WishView| {
+        wish.copies != v.replicas.len()
+            || wish.nodes.iter().any(|node| v.replicas.iter().all(|it| it.node != *node))
+    };
+    out.extend(v.wish.as_ref().filter(is_unmet).map(|wish| format!("  wanted: {}\n", wish.words())));
+    out.extend(v.waits.as_ref().map(|waits| format!("  waits: {waits}\n")));
     out.extend(v.relocation.as_ref().map(|[from, to]| format!("  a replica moves from {from} to {to}\n")));
     if let Some(fill) = v.fill.as_ref().filter(|fill| !fill.is_finished) {
         out.push_str(&format!("  NOT FINISHED: it is to hold {}\n", fill.what));

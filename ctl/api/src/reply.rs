@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::is_false;
+use crate::jobs::JobProgress;
 use crate::refusal::{Refusal, RefusalBody};
 
 /// The answer to one request.
@@ -42,12 +43,15 @@ pub struct Done {
     /// The command has more steps: the client sends the same request again to continue.
     #[serde(default, skip_serializing_if = "is_false")]
     pub again: bool,
+    /// The job that does the work. It goes on even if the request is not sent again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobProgress>,
 }
 
 impl Done {
     /// The result of a command that concerns no volume.
     pub fn of_cluster(text: String) -> Self {
-        Self { volume: None, epoch: None, primary: None, size: None, text, again: false }
+        Self { volume: None, epoch: None, primary: None, size: None, text, again: false, job: None }
     }
 
     /// Marks this result as an intermediate step, by setting `again`.

@@ -125,7 +125,15 @@ impl VolumeCreate {
         found.add("durability", volume.durability, Some(self.durability), word);
         let nodes = BTreeSet::from_iter(volume.replicas.iter().map(|replica| replica.node.as_str()));
         let named = (!self.replicas.is_empty()).then(|| self.replicas.iter().map(String::as_str).collect());
-        found.add("copies:", nodes.len(), self.copies.map(usize::from), |count| count.to_string());
+        // The cluster may have moved a replica since, or not have found a place for each yet.
+        let wish = volume.wish.as_ref();
+        let named = if wish.is_some_and(|wish| wish.names(&self.replicas)) { None } else { named };
+        found.add(
+            "copies:",
+            wish.map_or(nodes.len(), |wish| wish.copies),
+            self.copies.map(usize::from),
+            |count| count.to_string(),
+        );
         found.add("replicas on", nodes, named, |nodes| Vec::from_iter(nodes).join(","));
         for disk in &self.disks {
             let replica = volume.replicas.iter().find(|replica| replica.node == disk.node);
@@ -138,7 +146,9 @@ impl VolumeCreate {
             volume.replicas.iter().filter(|one| self.disks.iter().all(|disk| disk.node != one.node))
         {
             let has = replica.place.as_ref().and_then(|place| place.pool.as_deref()).unwrap_or("none");
-            found.add(&format!("on {} the pool", replica.node), has, self.pool.as_deref(), String::from);
+            if wish.is_none_or(|wish| wish.pool != self.pool) {
+                found.add(&format!("on {} the pool", replica.node), has, self.pool.as_deref(), String::from);
+            }
         }
         self.whole_spec().compare(volume, &mut found);
         found.check("volume", &self.volume)

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::backups::BackupStatus;
 use crate::checksums::ChecksumView;
 use crate::findings::HealthView;
+use crate::jobs::{JobView, WishView};
 use crate::mirrors::MirrorView;
 use crate::protection::{ScheduleStatus, SnapshotStatus};
 use crate::settings::{OptionsView, SettingsView};
@@ -50,6 +51,9 @@ pub struct StatusView {
     /// Mirrors, by name; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<MirrorView>,
+    /// The jobs that run, oldest first; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<JobView>,
     /// A volume without regular backups is a finding; absent if not.
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub requires_backups: bool,
@@ -144,6 +148,9 @@ pub struct NodeView {
     /// `drained` or `leaving`; `null`: it is in normal operation.
     #[serde(default)]
     pub duty: Option<Duty>,
+    /// It was emptied, or a job takes its replicas away, so it gets no new one; absent if not.
+    #[serde(default, skip_serializing_if = "crate::is_false")]
+    pub closed: bool,
     /// It votes, as far as the asked node knows.
     #[serde(default)]
     pub votes: bool,
@@ -193,6 +200,12 @@ pub struct VolumeView {
     /// With grants: the host that was attached last, and numbers that rise with each other writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenure: Option<blkrepl_cluster::Tenure>,
+    /// What an operator wants of its replicas; absent below feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wish: Option<WishView>,
+    /// What the cluster waits for, to bring the volume to its wish; absent if nothing, or if the leader did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits: Option<String>,
     /// While a replica moves: the node that it leaves, and the node that gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<[String; 2]>,
@@ -356,11 +369,6 @@ pub struct ResyncView {
     pub bytes_per_s: u64,
     /// Seconds left at that speed; `null` while the speed is zero.
     pub eta_s: Option<u64>,
-}
-
-/// The word that JSON has for a role, a state or a duty, such as `in_sync`.
-pub fn word(value: impl Serialize) -> String {
-    serde_json::to_value(value).ok().and_then(|json| json.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
 impl VolumeView {

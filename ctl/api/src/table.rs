@@ -1,5 +1,12 @@
 //! Formats text tables for the terminal.
 
+use serde::Serialize;
+
+/// The word that JSON has for a role, a state or a duty, such as `in_sync`.
+pub fn word(value: impl Serialize) -> String {
+    serde_json::to_value(value).ok().and_then(|json| json.as_str().map(str::to_owned)).unwrap_or_default()
+}
+
 /// Columns padded to their widest cell, two spaces between.
 pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = head.iter().map(|h| h.len()).collect();

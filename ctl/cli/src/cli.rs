@@ -60,6 +60,8 @@ enum Command {
     #[command(subcommand)]
     Node(commands::node::NodeCommand),
     Rebalance(commands::rebalance::RebalanceArgs),
+    #[command(subcommand)]
+    Job(commands::job::JobCommand),
     Secure(commands::secure::SecureArgs),
     #[command(subcommand)]
     Client(commands::client::ClientCommand),
@@ -119,6 +121,7 @@ impl Command {
             Self::Mapped(command) => command.run(invocation),
             Self::Node(command) => command.run(invocation),
             Self::Rebalance(command) => command.run(invocation),
+            Self::Job(command) => command.run(invocation),
             Self::Secure(command) => command.run(invocation),
             Self::Client(command) => command.run(invocation),
             Self::Service(command) => command.run(invocation),

@@ -70,3 +70,32 @@ impl Grace {
         self.0.swap(true, Ordering::SeqCst)
     }
 }
+
+/// Puts off the first SIGINT, so that a command can cancel its job. Other signals, and a second SIGINT, end the
+/// process.
+#[derive(Debug)]
+pub struct CtrlC(Arc<AtomicBool>);
+
+impl CtrlC {
+    /// Begins to catch SIGINT.
+    ///
+    /// # Errors
+    /// The handlers cannot be installed.
+    pub fn catch() -> std::io::Result<Self> {
+        let has_come = Arc::new(AtomicBool::new(false));
+        signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&has_come))?;
+        signal_hook::flag::register(SIGINT, Arc::clone(&has_come))?;
+        Ok(Self(has_come))
+    }
+
+    /// True once SIGINT has come.
+    #[must_use]
+    pub fn has_come(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Ends the process as SIGINT would have, so that a shell stops its script.
+    pub fn end_process(&self) {
+        let _does_not_return = signal_hook::low_level::emulate_default_handler(SIGINT);
+    }
+}

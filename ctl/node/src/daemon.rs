@@ -47,6 +47,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::admin;
 use crate::admin::dispatch::Dispatcher;
 use crate::admin::server::AdminServer;
+use crate::jobs::{self, JobRunner};
 use crate::monitor::metrics::Metrics;
 use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
@@ -54,8 +55,8 @@ use crate::operations::history::Historian;
 use crate::operations::mirror::runner;
 use crate::operations::node::join;
 use crate::operations::snapshot::scheduler;
-use crate::operations::volume::{rebuild, reservation, verify};
-use crate::operations::{Operations, balance, clone, health, hosts, reload, senders};
+use crate::operations::volume::{follow_writer, reservation, verify};
+use crate::operations::{Operations, clone, health, hosts, reload, senders};
 use crate::services;
 
 /// The most threads for blocking work. Few of them exist, unless a disk hangs and keeps one for each of its replicas.
@@ -270,7 +271,9 @@ fn start_tasks(
     let config = Arc::clone(&cluster.config);
     let gate =
         AccessGate::new(move || config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
+    let job_runner = JobRunner::new(operations, cluster, events);
     let dispatcher = Dispatcher {
+        jobs: Arc::clone(&job_runner),
         cluster: Arc::clone(cluster),
         trust: Arc::clone(trust),
         operations: Arc::clone(operations),
@@ -299,9 +302,8 @@ fn start_tasks(
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::vacate::tidy(Arc::clone(operations)));
     tasks.spawn(crate::monitor::devices::watch(Arc::clone(cluster)));
-    tasks.spawn(rebuild::follow(Arc::clone(operations)));
-    tasks.spawn(balance::relocation::finish_abandoned(Arc::clone(operations)));
-    tasks.spawn(balance::writer::follow(Arc::clone(operations)));
+    tasks.spawn(jobs::runner::run(job_runner));
+    tasks.spawn(follow_writer::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());
     tasks.spawn(Arc::clone(volumes).record_writes());
     tasks.spawn(sweep::sweep(Arc::clone(attachments)));

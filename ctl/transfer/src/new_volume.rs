@@ -24,7 +24,7 @@ pub fn create_volume(admin: &Admin, request: &request::VolumeCreate) -> Result<D
     // The extra time counts twice: the node first creates the metadata, and then opens it.
     let timeout = ANSWER_TIMEOUT + time_to_create(request.size) * 2;
     let mut progress = ProgressLine::default();
-    Ok(admin.ask_until_done(&request.clone().into(), timeout, None, &mut |text| progress.tell(text))?)
+    Ok(admin.ask_until_done(&request.clone().into(), timeout, None, &mut |step| progress.tell(&step.text))?)
 }
 
 /// The answer of a command that has found the volume as it is.

@@ -20,6 +20,7 @@ use crate::state::fill::Fill;
 use crate::state::findings::HealthOp;
 use crate::state::grants::GrantOp;
 use crate::state::history::Report;
+use crate::state::jobs::JobOp;
 use crate::state::labels::LabelOp;
 use crate::state::life::LifeOp;
 use crate::state::mirrors::MirrorOp;
@@ -439,6 +440,8 @@ pub enum ClusterOp {
     Placement(#[serde(with = "codec::later::variant")] PlacementOp),
     /// A change of what a driver records about a volume.
     Life(VolumeId, #[serde(with = "codec::later::variant")] LifeOp),
+    /// A change of the jobs.
+    Job(#[serde(with = "codec::later::variant")] JobOp),
 }
 
 impl ClusterOp {
@@ -484,6 +487,7 @@ impl ClusterOp {
             Self::Plan(_) => Level::PLANS,
             Self::Grant { .. } | Self::Life(..) => Level::FLEET,
             Self::Placement(op) => op.level(),
+            Self::Job(_) => Level::JOBS,
             Self::ForgetLongLeases { .. } => Level::SHORTER_LEASES,
             Self::Mirror(MirrorOp::Change { change, .. }) => change.level(),
             Self::Mirror(_) => Level::MIRRORS,
@@ -555,6 +559,7 @@ impl ClusterOp {
                 | Self::Grant { .. }
                 | Self::Wrote { .. }
                 | Self::Pool(_)
+                | Self::Placement(PlacementOp::Relocate { .. })
                 | Self::Backup(_)
                 | Self::Label(_)
                 | Self::Together(_)
@@ -616,6 +621,7 @@ impl ClusterOp {
             | Self::Plan(_)
             | Self::ForgetLongLeases { .. }
             | Self::Placement(_)
+            | Self::Job(_)
             | Self::Life(..)
             | Self::Grant { .. }
             | Self::Notice(_)

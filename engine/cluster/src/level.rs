@@ -83,6 +83,8 @@ impl Level {
     pub const VOLUME_IDS: Self = Self::ISSUERS;
     /// A volume remembers its provisioner when that client is removed.
     pub const FORMER_OWNERS: Self = Self::ISSUERS;
+    /// Volumes record their wishes, and the leader carries out jobs.
+    pub const JOBS: Self = Self::ISSUERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::ISSUERS;
 }

@@ -6,7 +6,8 @@
 //! - [`health`]: what the death of a node would stop, and the record of findings;
 //! - [`history`]: what has happened in the cluster;
 //! - [`Schedule`]: when snapshots are taken; [`Retention`]: which snapshots or backups are kept;
-//! - [`grants`]: which client hosts may write; [`placement`]: zones; [`balance`]: which replicas and primaries to move;
+//! - [`grants`]: which client hosts may write; [`placement`]: zones;
+//! - [`wish`], [`jobs`]: what operators want; [`planner`]: where replicas go, and the next steps to get there;
 //! - [`plans`]: which backups the cluster makes;
 //! - [`mirrors`]: this site's role in each mirror, and how far a standby has come;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
@@ -23,7 +24,6 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
-pub mod balance;
 pub mod codec;
 pub mod command;
 mod database_id;
@@ -40,6 +40,7 @@ pub mod listing;
 mod model;
 pub mod notify;
 pub mod older;
+pub mod planner;
 pub mod quote;
 pub mod refusal;
 mod refused;
@@ -63,7 +64,7 @@ pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, DatabaseId, Duty, NodeAddrs, NodeKind, NodeRecord,
-    RESYNC_WINDOW_MAX, Tenure, VolumeRecord, fill, grants, labels, life, mirrors, placement, plans, pools,
-    security,
+    RESYNC_WINDOW_MAX, Tenure, VolumeRecord, fill, grants, jobs, labels, life, mirrors, placement, plans,
+    pools, security, wish,
 };
 pub use via::Via;

@@ -1,5 +1,7 @@
 //! A list of names in a sentence.
 
+/// Up to this number of volumes, nothing is summed up: every view, the history and the notifications name each volume.
+pub const FEW_VOLUMES_MAX: usize = 64;
 /// The most names that a list shows. Further names are only counted.
 const NAMES_MAX: usize = 3;
 

@@ -113,7 +113,7 @@ impl Refusal {
         known.sort_unstable();
         RefusalKind::NotFound.with(if known.is_empty() {
             format!("no volume is named '{name}'; there are none yet (blkrepl volume create)")
-        } else if known.len() > crate::health::FEW_VOLUMES_MAX {
+        } else if known.len() > crate::listing::FEW_VOLUMES_MAX {
             format!("no volume is named '{name}'; `blkrepl volume list` shows the {} volumes", known.len())
         } else {
             format!("no volume is named '{name}'; there are: {}", known.join(", "))

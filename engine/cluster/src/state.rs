@@ -16,6 +16,7 @@ mod following;
 pub mod grants;
 pub(crate) mod history;
 mod invariants;
+pub mod jobs;
 pub mod labels;
 pub mod life;
 pub mod mirrors;
@@ -30,6 +31,7 @@ pub mod security;
 pub(crate) mod services;
 mod tenure;
 mod users;
+pub mod wish;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -51,6 +53,7 @@ use bursts::Burst;
 use findings::Findings;
 use history::History;
 pub use invariants::{RESYNC_WINDOW_MAX, check_settings};
+use jobs::Jobs;
 use labels::Labels;
 use mirrors::Mirror;
 use names::Names;
@@ -265,6 +268,9 @@ pub struct VolumeRecord {
     /// What a driver has recorded.
     #[serde(default, with = "codec::later", skip_serializing_if = "life::Life::is_default")]
     pub life: life::Life,
+    /// `None` below [`Level::JOBS`]. Read it through [`ClusterState::wish`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub wish: Option<wish::Wish>,
 }
 
 /// The attachment of a volume to a client host.
@@ -316,6 +322,7 @@ impl VolumeRecord {
             follows_writer: false,
             relocation: None,
             life: life::Life::default(),
+            wish: None,
         }
     }
 
@@ -336,6 +343,11 @@ impl VolumeRecord {
     #[must_use]
     pub fn replica(&self, node: NodeId) -> Option<&ConfiguredReplica> {
         self.replicas.iter().find(|r| r.node == node)
+    }
+
+    /// The nodes that have a replica.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> + Clone + use<'_> {
+        self.replicas.iter().map(|replica| replica.node)
     }
 
     /// The lowest free slot for a new replica, and the value for that replica's [`ConfiguredReplica::since`]. Below
@@ -503,6 +515,9 @@ pub struct ClusterState {
     /// Backup plans.
     #[serde(default, with = "codec::later", skip_serializing_if = "Plans::is_unused")]
     pub plans: Plans,
+    /// Jobs.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Jobs::is_unused")]
+    pub jobs: Jobs,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -561,6 +576,7 @@ impl Default for ClusterState {
             pools: Pools::default(),
             backups: SharedMap::new(),
             plans: Plans::default(),
+            jobs: Jobs::default(),
             services: Services::default(),
             schedules: Shared::default(),
             mirrors: BTreeMap::new(),

@@ -1,6 +1,6 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R37], [P1] to [P43] and [C1] to [C18], and some more that a careless change could
-//! introduce.
+//! of the rules [R1] to [R37], [P1] to [P43], [C1] to [C18] and [L1] to [L7], and some more that a careless change
+//! could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -318,6 +318,20 @@ mutations! {
     DamageSpreads = "damage-spreads",
     /// P31: a transfer evicts the older snapshots at the limit, beyond which the store grows afterwards (`need`).
     TransferEvictsFirst = "transfer-evicts-first",
+    /// L1: the old replica of a relocation goes although another replica has left the in-sync set (`may_lose`).
+    L1 = "l1",
+    /// L2: the cluster's own work counts only the data of a volume, and takes promised room (`Ledger::check`).
+    L2 = "l2",
+    /// L3: a replica that makes no progress never counts as lost (`Memory::observe`).
+    L3 = "l3",
+    /// L4: a copy is rebuilt in any pool, whatever its volume wishes (`add`).
+    L4 = "l4",
+    /// L5: a drained node is chosen for new replicas (`Ledger::check`).
+    L5 = "l5",
+    /// L6: a volume that finds no place does not say what it waits for (`tend`).
+    L6 = "l6",
+    /// L7: a dry run takes its warnings from the present replicas, and not from the planned ones (`Outlook::of`).
+    L7 = "l7",
 }
 
 impl Mutation {
@@ -401,7 +415,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 37 + 43 + 18 + 36);
+        assert_eq!(Mutation::ALL.len(), 37 + 43 + 18 + 36 + 7);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

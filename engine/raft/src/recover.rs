@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use blkrepl_cluster::history::{Entry, EntryKind};
+use blkrepl_cluster::jobs::End;
 use blkrepl_cluster::level::Level;
 use blkrepl_cluster::service::Service;
 use blkrepl_cluster::state::{ClusterState, DatabaseId, VolumeRecord};
@@ -176,6 +177,8 @@ fn rewrite(
     state.nodes = mine;
     state.zones.retain(|node, _| *node == me);
     state.duties.retain(|node, _| *node == me);
+    state.jobs.emptied.retain(|node| *node == me);
+    state.jobs.end(|_| true, &End::Cancelled("by the recovery of the cluster".into()));
     state.written.values_mut().for_each(|counts| counts.retain(|node, _| *node == me));
     state.written.retain(|_, counts| !counts.is_empty());
     state.invitations.clear();
@@ -217,6 +220,10 @@ fn rewrite(
         match recover_volume(volume.clone(), me, lineage, state.applied) {
             Some((mut volume, recovered)) => {
                 volume.relocation = None;
+                if let Some(wish) = &mut volume.wish {
+                    wish.copies = 1;
+                    wish.nodes = [me].into();
+                }
                 doubt_bitmaps(&mut volume, state.level);
                 state.volumes.insert(id, volume);
                 report.volumes.push(recovered);

@@ -36,6 +36,7 @@ mod operator;
 mod options;
 mod outcome;
 mod peers;
+pub mod planner;
 mod replace;
 mod resize;
 mod restore;

@@ -44,6 +44,7 @@ const ONLY_PARSED: &[(&[&str], &str)] = &[
     (&["mirror"], "they need a second cluster; tests/tests/system/mirror has their like"),
     (&["client heartbeat"], "it never ends; tests/tests/system/remote.rs has its like"),
     (&["volume watch"], "it never ends; tests/tests/system/drivers.rs has its like"),
+    (&["job cancel"], "it needs a job that is held up; tests/tests/system/jobs.rs has its like"),
     (&["demo"], "it takes longer than all other examples; tests/tests/system/readme.rs runs it"),
 ];
 
@@ -107,6 +108,7 @@ const OF_SNAPSHOTS: &[Step] = &[
 
 const OF_NODES: &[Step] = &[
     Run("n1", &["node list", "node show", "node set", "node drain", "node undrain"]),
+    Run("n1", &["job list", "job watch"]),
     Run("n1", &["node add", "node tokens", "node revoke"]),
     Run("n4", &["join"]),
     Prepare(|fleet| fleet.serve("n4").and_then(|()| fleet.wait_part("n4"))),

@@ -244,7 +244,7 @@ fn a_drain_goes_round_a_node_that_has_just_died() {
         wait_for("all volumes but x to move", SYNC_LIMIT, || {
             let said = drain.output();
             let why =
-                "serves x: no other replica is in sync yet; x is copied to db4: waits, db4 does not answer";
+                "serves x: no other replica is in sync yet; volume x is copied to db4: waits, db4 does not";
             ensure!(said.contains(why), "{said}");
             Ok(())
         })?;

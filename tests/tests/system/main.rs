@@ -28,6 +28,7 @@ mod harness;
 mod health;
 mod history;
 mod hypervisors;
+mod jobs;
 mod lease;
 mod logs;
 mod mirror;

@@ -73,6 +73,8 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         let clone = ask(fleet, "volume create copy --from big@mon --replicas n1,n2 --json")?;
         refused(&clone, &["brings 48 MiB to n2"])?;
         ensure!(clone.stdout.contains("no_room") && ask(fleet, "volume show copy")?.code() == 1);
+        let live = ask(fleet, "volume create copy --from big --replicas n1,n2")?;
+        refused(&live, &["brings 48 MiB to n2"])?;
         let backups = fleet.home("backups");
         fs::create_dir(&backups)?;
         must(fleet, &format!("backup big --to {}", backups.display()))?;

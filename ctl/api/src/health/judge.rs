@@ -12,6 +12,7 @@ use super::listed;
 use super::mirrors::{self, is_standby, mirror_of};
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::devices::DeviceTrouble;
+use crate::jobs::JobState;
 use crate::paths::{PathState, PathView};
 use crate::services::{InstanceView, ServiceState, ServiceView};
 use crate::storage::StorageView;
@@ -63,6 +64,11 @@ pub fn judge_with_record(
     let worst = findings.first().filter(|finding| !finding.accepted);
     let level = worst.map_or(Severity::Good, |finding| finding.severity);
     HealthView { level, findings, accepted, if_it_dies, if_zone_dies }
+}
+
+/// A remark, which begins with a semicolon, about what the cluster waits for. Empty if it does not say.
+fn waits(volume: &VolumeView) -> String {
+    volume.waits.as_ref().map_or_else(String::new, |waits| format!("; {waits}"))
 }
 
 struct Judge<'a> {
@@ -153,10 +159,32 @@ impl Judge<'_> {
         for (kind, text, advice) in super::certificates::of_cluster(&status.tls) {
             self.add(kind, "", text, advice);
         }
+        self.jobs(JobState::Stuck, K::JobStuck);
+        self.jobs(JobState::Running, K::JobRuns);
         if status.maintenance.is_some() {
             let text = "maintenance mode is on, so no service is restarted or moved".into();
             self.add(K::Maintenance, "", text, "`blkrepl maintenance off` ends that");
         }
+    }
+
+    /// One finding for all jobs in a state, with the first of them in full.
+    fn jobs(&mut self, state: JobState, kind: K) {
+        let mut jobs = self.status.jobs.iter().filter(|job| job.state == state);
+        let Some(first) = jobs.next() else { return };
+        let id = first.progress.id;
+        let (mut text, advice) = if state == JobState::Stuck {
+            let advice =
+                format!("it goes on by itself once that is mended; `blkrepl job cancel {id}` ends it");
+            (format!("{}, is stuck: {}", first.title(), first.text), advice)
+        } else {
+            (
+                format!("{}, is running", first.title()),
+                format!("`blkrepl job watch {id}` tells how far it is"),
+            )
+        };
+        let others = Vec::from_iter(jobs.map(|job| format!("job {}", job.progress.id)));
+        text.extend((!others.is_empty()).then(|| format!(" (also: {})", listed(&others))));
+        self.add(kind, "", text, advice);
     }
 
     fn quorum(&mut self) {
@@ -242,7 +270,15 @@ impl Judge<'_> {
         }
         if let Some(duty) = node.duty {
             let state = if duty == Duty::Leaving { "leaving" } else { "drained" };
-            let advice = format!("`blkrepl node undrain {name}` ends that");
+            let advice = match self.status.jobs.iter().find(|job| job.node.as_ref() == Some(name)) {
+                Some(job) => format!("{}, is not done yet; see `blkrepl job list`", job.title()),
+                None if node.closed => {
+                    format!(
+                        "it was emptied; remove it, or let it have replicas again: `blkrepl node undrain {name}`"
+                    )
+                }
+                None => format!("`blkrepl node undrain {name}` ends that"),
+            };
             self.add(K::Drained, name, format!("node {name} is {state}"), advice);
         }
     }
@@ -305,7 +341,20 @@ impl Judge<'_> {
             let advice = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
             self.add(K::CopiesDiffer, name, format!("the copies of volume {name} differ"), advice);
         }
-        if let [only] = &volume.replicas[..] {
+        if let Some(wish) = volume.wish.as_ref().filter(|wish| wish.copies > volume.replicas.len()) {
+            let text = format!(
+                "volume {name} has {} of its {} copies{}",
+                volume.replicas.len(),
+                wish.copies,
+                waits(volume)
+            );
+            self.add(
+                K::CopiesMissing,
+                name,
+                text,
+                "the cluster adds a copy as soon as a data node can take it",
+            );
+        } else if let [only] = &volume.replicas[..] {
             let text = format!("volume {name} has one copy, so it stops if {} fails", only.node);
             self.add(
                 K::OneCopy,
@@ -398,7 +447,7 @@ impl Judge<'_> {
                     "replicas in sync: {} of {all}",
                     all - volume.replicas.iter().filter(is_out).count()
                 );
-                let text = format!("volume {name} is degraded: {node} is out; {count}");
+                let text = format!("volume {name} is degraded: {node} is out; {count}{}", waits(volume));
                 self.add(K::Degraded, name, text, why).node = Some((*node).into());
             }
         }

@@ -146,10 +146,19 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             volume.serving = false;
             volume.demoted = true;
         }
+        K::CopiesMissing => volume.wish = from_value(json!({"copies": 3, "nodes": []})).ok(),
+        K::JobStuck | K::JobRuns => status.jobs.push(job(kind)),
         K::Relocating => volume.relocation = Some(["n1".into(), "n2".into()]),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
     }
+}
+
+fn job(kind: K) -> crate::jobs::JobView {
+    let state = if kind == K::JobStuck { "stuck" } else { "running" };
+    let job = json!({"id": 1, "parts": 2, "parts_done": 1, "command": "rebalance", "by": "root", "begun": 0,
+        "state": state, "text": "volume v00 is copied to n2"});
+    from_value(job).unwrap()
 }
 
 fn give_zones(kind: K, nodes: &mut [crate::NodeView]) {

@@ -8,6 +8,7 @@ mod balance;
 mod by_id;
 mod cluster;
 mod health;
+mod job;
 mod mirror;
 mod node;
 mod pool;
@@ -28,6 +29,7 @@ use self::by_id::{Names, change_names};
 pub use self::by_id::{by_id, id_in};
 pub use self::cluster::*;
 pub use self::health::*;
+pub use self::job::*;
 pub use self::mirror::*;
 pub use self::node::*;
 pub use self::pool::*;
@@ -41,6 +43,7 @@ use crate::events::EventRecord;
 use crate::facts::Survey;
 use crate::history::HistoryView;
 use crate::intent::IntentView;
+use crate::jobs::JobView;
 use crate::mirrors::MirrorInvited;
 use crate::notify::ChannelView;
 use crate::plans::PlanView;
@@ -225,8 +228,8 @@ requests! {
     PoolSet { pool, overbook_percent, warn_percent } -> Done, Change, FullNode, Operators;
     PoolRemove { pool, nodes } -> Done, Change, FullNode, Operators;
     VolumeCreate {
-        volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, near, if_missing,
-        from, blank, dry_run, fill, fill_bytes: _
+        volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, min_copies, near,
+        if_missing, from, blank, dry_run, fill, fill_bytes: _
     } -> Done, Change, FullNode, Provisioners;
     VolumeAdopt { new, adopt } -> Done, Change, FullNode, Local;
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode, Provisioners;
@@ -286,6 +289,9 @@ requests! {
     NodeEmpty { node, into, dry_run } -> Done, Change, FullNode, Operators;
     PoolEmpty { pool, nodes, into, dry_run } -> Done, Change, FullNode, Operators;
     Rebalance { primaries, dry_run } -> Done, Change, FullNode, Operators;
+    Jobs {} -> Vec<JobView>, Look(Nowhere), AnyNode, Operators;
+    JobWatch { job } -> Done, Look(Nowhere), FullNode, Operators;
+    JobCancel { job, own: _ } -> Done, Change, FullNode, Operators;
     NodeDrain { node, force } -> Done, Change, FullNode, Operators;
     NodeUndrain { node } -> Done, Change, FullNode, Operators;
     ReplicaAdd { volume, on, overwrite, as_file, copy_differing, pool, disk } -> Done, Change, FullNode, Operators;

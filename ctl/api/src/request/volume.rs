@@ -59,6 +59,10 @@ pub struct VolumeCreate {
     /// In place of `replicas`: how many nodes are chosen, by their free room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u8>,
+    /// With `copies`: the volume may begin with as few replicas as this, and gets the others as soon as nodes can take
+    /// them. Needs feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_copies: Option<u8>,
     /// With `copies`: the host whose node gets the first replica, if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub near: Option<String>,

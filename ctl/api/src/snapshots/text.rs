@@ -2,8 +2,7 @@
 
 use super::{PointKind, PointView, Rollback, SnapshotsView, VolumeSnapshots};
 use crate::size::bytes;
-use crate::status::word;
-use crate::table::table;
+use crate::table::{table, word};
 use crate::verify::date;
 
 /// The output of `snapshot list`: a table of the points, and a line for each volume.

@@ -26,6 +26,7 @@ pub(crate) mod export;
 pub(crate) mod guest;
 pub(crate) mod health;
 pub(crate) mod init;
+pub(crate) mod job;
 pub(crate) mod join;
 mod key;
 pub(crate) mod log;

@@ -8,8 +8,8 @@ use crate::run::Invocation;
 
 /// Spread replicas over the zones, and even out replicas and primaries.
 ///
-/// Each new replica is in sync before the old one goes. If the command is interrupted, the cluster finishes the moves
-/// that have begun.
+/// Each new replica is in sync before the old one goes. Ctrl-C cancels the job, and the cluster finishes the moves that
+/// have begun.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("See what would move", "blkrepl rebalance --dry-run"),
@@ -22,6 +22,6 @@ pub(crate) struct RebalanceArgs {
 
 impl RebalanceArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

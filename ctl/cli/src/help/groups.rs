@@ -40,7 +40,7 @@ pub const GROUPS: &[HelpGroup] = &[
     },
     HelpGroup {
         heading: "Manage volumes",
-        commands: &["volume", "pool", "rebalance", "move", "promote", "demote", "detach"],
+        commands: &["volume", "pool", "rebalance", "job", "move", "promote", "demote", "detach"],
         described: 1,
     },
     HelpGroup {

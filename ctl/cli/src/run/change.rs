@@ -7,8 +7,9 @@ use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::{Done, Refusal, Request, TypedRequest, render, request};
 use blkrepl_host::console;
-use blkrepl_host::progress::ProgressLine;
+use blkrepl_host::signals::CtrlC;
 
+use super::bar::Bar;
 use super::invocation::Invocation;
 
 impl Invocation {
@@ -56,8 +57,29 @@ impl Invocation {
         timeout: Duration,
         volume: Option<&str>,
     ) -> anyhow::Result<Done> {
-        let mut progress = ProgressLine::default();
-        Ok(self.ask_until_done(request, timeout, volume, &mut |text| progress.tell(text))?)
+        let mut bar = Bar::default();
+        Ok(self.ask_until_done(request, timeout, volume, &mut |step| bar.show(step))?)
+    }
+
+    /// As [`Self::change`], for a request that begins a job. Ctrl-C cancels the job. Any other end of this process, and
+    /// a second Ctrl-C, leave the job running.
+    pub(crate) fn run_job(&self, request: &impl TypedRequest<Reply = Done>) -> anyhow::Result<()> {
+        let ctrl_c = CtrlC::catch()?;
+        let mut bar = Bar::default();
+        let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {
+            if !ctrl_c.has_come() {
+                return bar.show(step);
+            }
+            bar.clear();
+            if let Some(job) = step.job {
+                let cancelled = self.ask(&request::JobCancel { job: job.id, own: true });
+                console::err(cancelled.map_or_else(|why| format!("blkrepl: {why}"), |done| done.text));
+            }
+            ctrl_c.end_process();
+        });
+        drop(bar);
+        let done = result?;
+        self.print(&done, || render::done(&done))
     }
 }
 

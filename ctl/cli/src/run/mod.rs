@@ -1,8 +1,10 @@
 //! What the commands share while they run: asking the node, printing a result, and the exit code.
 //!
 //! Standard output carries results only; reasons and next steps go to standard error. With `--json`, a refusal is a
-//! result, too. `change` has the requests that change the cluster, and `confirm` the question before data is destroyed.
+//! result, too. `change` has the requests that change the cluster, `bar` their progress, and `confirm` the question
+//! before data is destroyed.
 
+mod bar;
 mod change;
 mod confirm;
 mod invocation;

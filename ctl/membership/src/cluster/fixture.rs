@@ -69,6 +69,7 @@ pub fn cluster(in_sync: &[u64]) -> ClusterState {
         follows_writer: false,
         life: Default::default(),
         relocation: None,
+        wish: None,
         fill: None,
         lineage: LineageId(9),
         history: Vec::new(),

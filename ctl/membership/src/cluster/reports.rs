@@ -75,6 +75,9 @@ pub struct OwnReplicas {
     pub capacity: Option<Capacity>,
     /// From the Raft leader: why volumes without a live primary stay without one.
     pub blocked: Vec<(VolumeId, String)>,
+    /// From the Raft leader: what the volumes wait for that differ from their wishes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits: Vec<(VolumeId, String)>,
     /// Nodes that are refused because of their release, with the reason, as far as this node knows.
     #[serde(default)]
     pub refused: BTreeMap<NodeId, String>,
@@ -170,11 +173,17 @@ impl OwnReplicas {
         find(&self.blocked, volume, |blocked| blocked.0).map(|(_, why)| why)
     }
 
+    /// What this volume waits for, if the node leads and the volume differs from its wish.
+    pub fn waits_of(&self, volume: VolumeId) -> Option<&String> {
+        find(&self.waits, volume, |wait| wait.0).map(|(_, what)| what)
+    }
+
     /// Sorts the lists by volume.
     pub fn sort(&mut self) {
         self.replicas.sort_by_key(|replica| replica.volume);
         self.verified.sort_by_key(|verified| verified.0);
         self.blocked.sort_by_key(|blocked| blocked.0);
+        self.waits.sort_by_key(|wait| wait.0);
         self.capacity.iter_mut().for_each(|capacity| capacity.places.sort_by_key(|place| place.0));
     }
 
@@ -182,6 +191,7 @@ impl OwnReplicas {
     pub fn keep(&mut self, volumes: &BTreeSet<VolumeId>) {
         self.replicas.retain(|replica| volumes.contains(&replica.volume));
         self.blocked.retain(|blocked| volumes.contains(&blocked.0));
+        self.waits.retain(|wait| volumes.contains(&wait.0));
         self.verified.retain(|verified| volumes.contains(&verified.0));
         self.capacity.iter_mut().for_each(|all| all.places.retain(|place| volumes.contains(&place.0)));
     }
@@ -190,6 +200,7 @@ impl OwnReplicas {
     pub(super) fn append(&mut self, page: Self) {
         self.replicas.extend(page.replicas);
         self.blocked.extend(page.blocked);
+        self.waits.extend(page.waits);
         self.verified.extend(page.verified);
         if let Some((all, page)) = self.capacity.as_mut().zip(page.capacity) {
             all.places.extend(page.places);

@@ -109,6 +109,14 @@ impl Audit {
 }
 
 impl AuditEntry<'_> {
+    /// The name of the user or client, or else the user's number.
+    pub(crate) fn user(&self) -> String {
+        match self.caller {
+            Sender::Local(caller) => self.user.clone().unwrap_or_else(|| format!("uid {}", caller.uid)),
+            Sender::Remote(name, ..) => name.clone(),
+        }
+    }
+
     /// Sets the outcome from the command's reply, and writes the line.
     pub(crate) fn end(mut self, reply: &Reply) {
         self.outcome = match reply {

@@ -17,12 +17,13 @@ use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, NamingFuture, ReplyFuture, to_reply};
 use super::watch::Watcher;
+use crate::jobs::moves::{empty_node, empty_pool, rebalance};
+use crate::jobs::{self, JobRunner, drain, remove};
 use crate::operations::backup::{plans, record};
-use crate::operations::balance::commands::{empty_node, empty_pool, rebalance};
 use crate::operations::health::accept;
 use crate::operations::history::Historian;
 use crate::operations::mirror::{self, promotion, roles, setup};
-use crate::operations::node::{drain, join, remove, zone};
+use crate::operations::node::{join, zone};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{of_asker, of_names, patient_status, status};
 use crate::operations::volume::replicas;
@@ -42,6 +43,7 @@ pub(crate) struct Dispatcher {
     pub cluster: Arc<Cluster>,
     pub trust: Arc<Trust>,
     pub operations: Arc<Operations>,
+    pub jobs: Arc<JobRunner>,
     pub historian: Arc<Historian>,
 }
 
@@ -119,9 +121,9 @@ fn greeting(cluster: &Cluster) -> Greeting {
 
 /// Defines `dispatch` from a table with the result of each request. `$r` is the request.
 macro_rules! routes {
-    (|$r:ident, $cluster:ident, $ops:ident, $historian:ident| $($name:ident => $result:expr,)*) => {
+    (|$r:ident, $cluster:ident, $ops:ident, $historian:ident, $jobs:ident| $($name:ident => $result:expr,)*) => {
         async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
-            let Dispatcher { cluster: $cluster, operations: $ops, historian: $historian, .. } = dispatcher;
+            let Dispatcher { cluster: $cluster, operations: $ops, historian: $historian, jobs: $jobs, .. } = dispatcher;
             if let Err(refusal) = check_answerable(dispatcher, &request).await {
                 return refusal.into();
             }
@@ -140,7 +142,7 @@ macro_rules! routes {
     };
 }
 
-routes! { |r, cluster, ops, historian|
+routes! { |r, cluster, ops, historian, runner|
     PartialStatus => Ok(of_names(ops, &r.volumes).await),
     Hello => Ok(greeting(cluster)),
     Heartbeat => hosts::beat(ops, r),
@@ -227,14 +229,17 @@ routes! { |r, cluster, ops, historian|
     NodeRejoin => join::rejoin(ops, r).await,
     Tokens => Ok(join::tokens(&cluster.state())),
     TokenRevoke => join::revoke(cluster, &r.node).await,
-    NodeRemove => remove::remove(ops, r).await,
-    NodeReplace => remove::replace(ops, r).await,
+    NodeRemove => remove::remove(runner, r).await,
+    NodeReplace => remove::replace(runner, r).await,
     NodeSet => zone::set(cluster, r).await,
-    NodeEmpty => empty_node(ops, r).await,
-    PoolEmpty => empty_pool(ops, r).await,
-    Rebalance => rebalance(ops, r).await,
-    NodeDrain => drain::drain(ops, &r.node, r.force).await,
-    NodeUndrain => drain::undrain(ops, &r.node).await,
+    NodeEmpty => empty_node(runner, r).await,
+    PoolEmpty => empty_pool(runner, r).await,
+    Rebalance => rebalance(runner, r).await,
+    NodeDrain => drain::drain(runner, &r.node, r.force).await,
+    NodeUndrain => drain::undrain(runner, &r.node).await,
+    Jobs => Ok(jobs::record::list(&cluster.state())),
+    JobWatch => jobs::record::watch(runner, r.job).await,
+    JobCancel => jobs::record::cancel(runner, r).await,
     ReplicaAdd => retried(cluster, &r.volume, || replicas::add(ops, r)).await,
     ReplicaRemove => replicas::remove(ops, r).await,
     VolumeDelete => retried(cluster, &r.volume, || retire::delete(ops, r)).await,

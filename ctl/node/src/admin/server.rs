@@ -30,8 +30,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use super::audit::{Audit, Sender, describe};
+use super::audit::{Audit, AuditEntry, Sender, describe};
 use super::watch::Watcher;
+use crate::jobs;
 
 /// Limit of concurrent connections of operators.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
@@ -303,7 +304,8 @@ impl AdminServer {
             }
             Sender::Remote(..) => Some(self.audit.begin(sender, None, request)),
         };
-        let reply = meant.holds_in(self.api.handle(request.clone())).await;
+        let user = entry.as_ref().map(AuditEntry::user).unwrap_or_default();
+        let reply = meant.holds_in(jobs::ordered_by(user, self.api.handle(request.clone()))).await;
         entry.into_iter().for_each(|entry| entry.end(&reply));
         busy.store(false, Ordering::Relaxed);
         match request.policy() {

@@ -6,7 +6,6 @@
 //! here only gives a better answer sooner: the control plane and the core check again and have the last word.
 
 pub(crate) mod backup;
-pub(crate) mod balance;
 pub(crate) mod blank;
 pub(crate) mod clone;
 pub(crate) mod doctor;
@@ -21,7 +20,7 @@ pub(crate) mod maintenance;
 pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
-mod outcome;
+pub(crate) mod outcome;
 pub(crate) mod pools;
 pub(crate) mod reload;
 pub(crate) mod retire;
@@ -34,8 +33,8 @@ pub(crate) mod volume;
 pub(crate) mod why;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
@@ -76,6 +75,8 @@ pub(crate) struct Operations {
     notifier: Arc<Notifier>,
     foresight: status::foresight::Foresight,
     freezes: snapshot::freeze::Freezes,
+    /// While this node leads: what the volumes wait for that differ from their wishes.
+    pub(crate) waits: Mutex<Vec<(VolumeId, String)>>,
     /// Counters of the NBD clients' connections and errors; `None` on a witness.
     clients: Option<Arc<Misbehaviour>>,
 }
@@ -109,6 +110,7 @@ impl Operations {
             notifier: Arc::clone(notifier),
             foresight: status::foresight::Foresight::default(),
             freezes: snapshot::freeze::Freezes::default(),
+            waits: Mutex::default(),
             clients,
         })
     }
@@ -144,6 +146,7 @@ impl Operations {
             shared_certificates: twins::shared_certificates(&self.attachments),
             capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
+            waits: lock(&self.waits).clone(),
             refused: control.refused(),
             clients: self.clients.as_ref().map(|clients| clients.counts()).unwrap_or_default(),
             flush_ms: if flush.is_zero() { None } else { u64::try_from(flush.as_millis()).ok() },

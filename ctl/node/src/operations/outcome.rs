@@ -24,6 +24,7 @@ pub(crate) fn done(cluster: &Cluster, volume: VolumeId, text: String) -> Done {
         size: None,
         text,
         again: false,
+        job: None,
     }
 }
 

@@ -8,6 +8,7 @@ use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{Room, StorageView, limits_text};
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::planner::{self, Rooms};
 use blkrepl_cluster::pools::PoolOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
@@ -161,6 +162,20 @@ pub(crate) async fn measure(
     let asked = nodes.iter().map(|&id| (id, id, calls::Measure { known })).collect();
     let answers = ops.cluster.call_all(asked, CALL_TIMEOUT).await;
     answers.into_iter().filter_map(|(id, answer)| Some((id, answer.ok()?))).collect()
+}
+
+/// As [`measure`], in the form that the planner takes.
+pub(crate) async fn rooms(ops: &Arc<Operations>, nodes: &[NodeId], known: LogIndex) -> Rooms {
+    let place = |storage: StorageView| {
+        let room = storage.room.map(|room| planner::Room {
+            size: room.size_bytes,
+            free: room.free_bytes,
+            promised: room.promised_bytes,
+        });
+        (storage.pool, room.ok_or_else(|| Refusal::failed(storage.error.unwrap_or_default())))
+    };
+    let measured = measure(ops, nodes, known).await.into_iter();
+    measured.map(|(node, storage)| (node, storage.into_iter().map(place).collect())).collect()
 }
 
 impl Handler<calls::AcceptPool> for Operations {

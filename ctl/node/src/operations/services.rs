@@ -6,8 +6,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::services::{ServiceAction, ServiceView, not_found};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::service::{Service, ServiceOp, base_name};
-use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level};
-use blkrepl_core::types::NodeId;
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_host::config::check_name;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
@@ -16,7 +15,6 @@ use blkrepl_membership::events::NewEvent;
 use blkrepl_raft::names::known_ips;
 
 use super::Operations;
-use super::status::partial_status;
 
 /// The services, unless this node is cut off: its view of them is then out of date.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<ServiceView>, Refusal> {
@@ -119,19 +117,6 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
     Ok(())
 }
 
-/// Adds the node `new` to the `nodes` of each service that lists the node `old`.
-pub(crate) async fn pass_on(cluster: &Cluster, old: &str, new: &str) -> Result<(), Refusal> {
-    for (name, service) in cluster.state().services.described() {
-        let names = |wanted: &str| service.spec.nodes.iter().any(|name| name == wanted);
-        if names(old) && !names(new) {
-            let mut spec = Box::new(service.spec.clone());
-            spec.nodes.push(new.into());
-            cluster.submit(ClusterOp::Service(ServiceOp::Update { name: name.clone(), spec })).await?;
-        }
-    }
-    Ok(())
-}
-
 /// Adds a remark to the result of a change of primary if a service uses the volume from another node. The operator may
 /// have typed `blkrepl move db` and meant `blkrepl service move db`.
 pub(crate) fn remark(state: &ClusterState, mut done: Done) -> Done {
@@ -151,99 +136,6 @@ pub(crate) fn remark(state: &ClusterState, mut done: Done) -> Done {
     done
 }
 
-/// Fails if maintenance mode keeps a service from leaving the node `from`.
-pub(crate) fn check_may_leave(state: &ClusterState, from: NodeId) -> Result<(), Refusal> {
-    let has_to_move = state.services.runs_on(from).any(|(_, service, _)| service.only_on.is_none());
-    let refusal = if has_to_move { state.services.check_no_maintenance().err() } else { None };
-    refusal.map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why.to_string())))
-}
-
-/// What [`move_off`] would do, a line for each service. Fails if no other node may run one of them.
-pub(crate) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<String>, Refusal> {
-    let may_go =
-        |name: &str| state.hosts_of_group(name).iter().any(|to| *to != from && state.does_full_part(*to));
-    check_may_leave(state, from)?;
-    let movable = state.services.runs_on(from).filter(|(_, service, _)| service.only_on.is_none());
-    let names = movable.map(|(name, ..)| name.as_str());
-    let (going, stuck): (Vec<_>, Vec<_>) = names.partition(|name| may_go(name));
-    if !stuck.is_empty() {
-        return Err(no_taker(&stuck, &state.node_label(from)));
-    }
-    Ok(going.iter().map(|name| format!("service {name} would move to another node")).collect())
-}
-
-/// Takes one step of moving the services off the node `from`. Returns `None` when that node runs no service, and no
-/// service that has left it is still starting. A service that runs on every node stays, unless the node leaves the
-/// cluster.
-pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Option<Done>, Refusal> {
-    let state = ops.state();
-    let label = state.node_label(from);
-    let mut stuck = Vec::new();
-    check_may_leave(&state, from)?;
-    for (name, service, run) in state.services.runs_on(from) {
-        if service.only_on.is_some() {
-            if state.duties.get(&from) != Some(&Duty::Leaving) {
-                continue;
-            }
-            if state.services.leaves_alone(service) {
-                return Err(RefusalKind::InUse.with(format!(
-                    "service {name} has to stop, but is in maintenance; end that, and repeat the command"
-                )));
-            }
-            return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
-        }
-        if !service.paused && (run.ending.is_some() || service.incoming.is_some()) {
-            return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
-        }
-        let nodes = partial_status(ops, &[]).await.nodes;
-        let can_take = |to: &NodeId| {
-            // Skip a target to which a live migration has already failed, or the drain would retry it for ever.
-            let has_failed = service.spec.migrate.is_some()
-                && service.history.iter().any(|past| {
-                    past.started.is_none()
-                        && past.ended.is_none_or(|at| Some(at) >= run.started)
-                        && past.node == state.node_label(*to)
-                });
-            *to != from
-                && state.does_full_part(*to)
-                && !has_failed
-                && nodes.iter().any(|n| n.id == to.0 && n.reachable)
-        };
-        let merit = |to: &NodeId| {
-            let copies = state.volumes_of(service).filter(|volume| volume.member(*to).is_some()).count();
-            (copies, std::cmp::Reverse(state.services.runs_on(*to).count()))
-        };
-        match state.hosts_of_group(name).into_iter().filter(can_take).max_by_key(merit) {
-            Some(to) => {
-                ops.cluster.submit(ClusterOp::Service(ServiceOp::Move { name: name.clone(), to })).await?;
-                return Ok(Some(Done::of_cluster(format!("service {name} leaves {label}")).going()));
-            }
-            None => stuck.push(name.as_str()),
-        }
-    }
-    if stuck.is_empty() {
-        // A service that cannot start elsewhere comes back, so the node is free only when all its services are up
-        // elsewhere.
-        let on_its_way = state.services.by_name.iter().find(|(name, service)| {
-            !service.is_up()
-                && service.only_on.is_none()
-                && service.history.iter().any(|past| past.node == label)
-                && (service.run.is_some() && !state.services.leaves_alone(service)
-                    || state.starts_on(name).is_ok())
-        });
-        let Some((name, service)) = on_its_way else { return Ok(None) };
-        return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
-    }
-    Err(no_taker(&stuck, &label))
-}
-
-/// The progress message of a command that waits for a service. It mentions a missing quorum, without which the
-/// service's state cannot change.
-async fn waiting_for(cluster: &Cluster, state: &ClusterState, name: &str, service: &Service) -> Done {
-    let quorum = cluster.missing_quorum().await.map_or_else(String::new, |why| format!("; {why}"));
-    Done::of_cluster(ServiceView::of(state, name, service).sentence() + &quorum).going()
-}
-
 /// A sentence for each service whose last run was on this node, and was ended by force.
 pub(crate) fn forced_on(state: &ClusterState, node: &str) -> String {
     let sentences = state.services.by_name.iter().filter_map(|(name, service)| {
@@ -253,12 +145,4 @@ pub(crate) fn forced_on(state: &ClusterState, node: &str) -> String {
         ))
     });
     sentences.collect()
-}
-
-fn no_taker(stuck: &[&str], label: &str) -> Refusal {
-    RefusalKind::InUse.with(format!(
-        "no other node can take over {} from {label}. See `blkrepl service show`, move or stop what is left, and \
-         repeat the command",
-        stuck.join(", ")
-    ))
 }

@@ -50,7 +50,7 @@ pub(crate) async fn status(ops: &Arc<Operations>) -> StatusView {
 }
 
 /// Like [`status`], but gives each node `limit` to answer. Also returns the cluster state that the status shows.
-pub(super) async fn status_within(ops: &Arc<Operations>, limit: Duration) -> (StatusView, Arc<ClusterState>) {
+pub(crate) async fn status_within(ops: &Arc<Operations>, limit: Duration) -> (StatusView, Arc<ClusterState>) {
     let answers = ask_others(ops, &Scope::All, limit).await;
     complete(ops, answers, Scope::All, RELAYED_CALL_TIMEOUT).await
 }
@@ -87,7 +87,7 @@ pub(crate) async fn of_asker(ops: &Arc<Operations>, names: Option<&[String]>) ->
     let own =
         state.volumes.values().filter(|it| asker::sees(it) && names.is_none_or(|all| all.contains(&it.name)));
     let mut view = partial_status(ops, &Vec::from_iter(own.map(|volume| volume.id))).await;
-    (view.services, view.mirrors, view.tls.ending_clients) = Default::default();
+    (view.services, view.mirrors, view.jobs, view.tls.ending_clients) = Default::default();
     view.tls.outlasting.clear();
     view.tls.shared_certificates.clear();
     if names.is_none() {

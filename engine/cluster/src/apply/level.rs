@@ -3,7 +3,7 @@
 
 use blkrepl_core::types::{LogIndex, VolumeSettings};
 
-use super::{Effect, results, volumes, written};
+use super::{Effect, results, volumes, wishes, written};
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::{ClusterState, NodeKind, Tenure};
@@ -37,6 +37,9 @@ pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> 
     if begins(Level::MANY_VOLUMES) {
         results::set_apart(state);
         written::follow_all(state);
+    }
+    if begins(Level::JOBS) {
+        wishes::begin(state);
     }
     Ok(None)
 }

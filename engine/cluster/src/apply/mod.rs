@@ -13,6 +13,7 @@ mod findings;
 mod grants;
 mod history;
 mod instances;
+mod jobs;
 mod joining;
 mod labels;
 mod level;
@@ -39,6 +40,7 @@ mod store_tests;
 mod tests;
 mod tidy;
 mod volumes;
+mod wishes;
 mod written;
 
 use blkrepl_core::mutation::{Mutation, mutated};
@@ -175,6 +177,9 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         }
         ClusterOp::Pool(op) => pools::apply(state, index, origin, op),
         ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty).inspect(|_| {
+            if duty.is_none() {
+                jobs::follow_undrain(state, node);
+            }
             // A node that leaves the cluster stops its instances of the services that run on every node.
             if !state.services.every_node.is_empty() {
                 services::settle(state);
@@ -188,6 +193,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Share { volume, shared } => clients::share(state, volume, shared),
         ClusterOp::Grant { volume, op } => grants::apply(state, index, volume, op),
         ClusterOp::Placement(op) => placement::apply(state, index, op),
+        ClusterOp::Job(op) => jobs::apply(state, op).map(|()| None),
         ClusterOp::Life(volume, op) => life::apply(state, volume, op).map(|()| None),
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blkrepl_core::types::{ClusterId, Incarnation, LogIndex, NodeId};
 
-use super::Effect;
+use super::{Effect, jobs};
 use crate::command::{REJOIN, RequestId};
 use crate::level::Level;
 use crate::refused::Refused;
@@ -177,6 +177,7 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
         )));
     }
     state.services.forget(node, &state.node_label(node));
+    jobs::follow_removal(state, node);
     let removed = state.nodes.remove(&node);
     state.recent.remove(&node);
     state.zones.remove(&node);

@@ -5,14 +5,13 @@ use blkrepl_core::types::LogIndex;
 use super::clients::find;
 use super::nodes::check_name;
 use super::{Effect, pools};
-use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::placement::{NO_ZONE, PlacementOp, Relocation};
 use crate::state::pools::PoolOp;
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) -> Effect {
-    if state.level < Level::FLEET {
+    if state.level < op.level() {
         return Err(Refused::NeedsLevel);
     }
     match op {
@@ -27,6 +26,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
         }
         PlacementOp::FollowWriter(volume, is_on) => {
             find(state, volume)?.follows_writer = is_on;
+            Ok(None)
+        }
+        PlacementOp::Wish(volume, wish) => {
+            wish.check()?;
+            find(state, volume)?.wish = Some(wish);
             Ok(None)
         }
         PlacementOp::Relocate { volume, expected_epoch, from, to, location } => {

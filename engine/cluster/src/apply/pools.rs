@@ -11,8 +11,8 @@ use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::pools::{
-    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Location, Placement, PoolOp, RESERVATIONS_MAX,
-    RESTORE_AFTER_S, Rebuild, check_new_pool,
+    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, Location, Placement, PoolOp, Pools,
+    RESERVATIONS_MAX, RESTORE_AFTER_S, Rebuild, check_new_pool,
 };
 
 /// `origin` is the node that requested the change.
@@ -27,6 +27,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
         PoolOp::Abandon { volume } => abandon(state, volume),
         PoolOp::AddReplica { volume, expected_epoch, node, location, instead_of } => {
             location.iter().try_for_each(|location| check_location(state, node, location))?;
+            state.check_open(node, location.as_ref().and_then(Location::pool))?;
             let epoch = volumes::apply(state, index, ClusterOp::AddReplica { volume, expected_epoch, node })?;
             if let (Some(location), Some(record)) = (location, state.volumes.get(&volume)) {
                 let new = || Placement {
@@ -67,6 +68,7 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
     }
     for node in nodes {
         state.pools.by_node.entry(*node).or_default().insert(name.into(), backing.clone());
+        state.pools.given_up.remove(node);
     }
     Ok(())
 }
@@ -87,8 +89,12 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
         .pools
         .leftovers
         .retain(|left| !left.location.as_ref().is_some_and(|location| is_in(&left.node, location)));
-    state.pools.by_node.retain(|node, pools| {
+    let Pools { by_node, given_up, .. } = &mut state.pools;
+    by_node.retain(|node, pools| {
         pools.retain(|pool, _| pool != name || !nodes.contains(node));
+        if pools.is_empty() && state.level >= Level::JOBS {
+            given_up.insert(*node);
+        }
         !pools.is_empty()
     });
     Ok(())
@@ -246,6 +252,7 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
     }
     pools.by_node.retain(|node, _| nodes.contains_key(node));
     let by_node = &pools.by_node;
+    pools.given_up.retain(|node| nodes.contains_key(node) && !by_node.is_empty());
     pools
         .limits
         .retain(|name, limits| !limits.is_default() && by_node.values().any(|own| own.contains_key(name)));

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_core::types::VolumeId;
 
-use super::{pools, results, written};
+use super::{pools, results, wishes, written};
 use crate::level::Level;
 use crate::service::Service;
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
 use crate::state::pools::{Placement, Rebuild};
+use crate::state::wish::Replacement;
 use crate::state::{ClusterState, VolumeRecord};
 
 /// What shows whether a command has removed something, captured before the command is applied.
@@ -58,7 +59,13 @@ impl Earlier {
             state.follow_services();
         }
         pools::follow(state, &touched, lost_node);
+        if lost_node {
+            wishes::follow_nodes(state);
+        }
         for volume in touched {
+            if state.level >= Level::JOBS {
+                self.follow_wish(state, volume);
+            }
             if !state.volumes.contains_key(&volume) {
                 state.backups.remove(&volume);
             }
@@ -69,5 +76,16 @@ impl Earlier {
         }
         let lost_other = state.mirrors.len() < self.mirrors || has_other_services;
         lost_volume || lost_replica || lost_node || lost_other
+    }
+
+    fn follow_wish(&self, state: &mut ClusterState, id: VolumeId) {
+        let old = self.volumes.get(&id).filter(|old| old.wish.is_some());
+        // As with a relocation, the removal of any replica ends a rebuild.
+        let has_lost_one =
+            old.zip(state.volumes.get(&id)).is_some_and(|(old, new)| new.replicas.len() < old.replicas.len());
+        if has_lost_one && let Some(rebuild) = state.pools.rebuilds.get_mut(&id) {
+            rebuild.under_way = None;
+        }
+        wishes::follow(state, id, old.map(|old| (old, Replacement::of(old, self.rebuilds.get(&id)))));
     }
 }

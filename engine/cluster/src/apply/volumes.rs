@@ -11,6 +11,7 @@ use super::{Effect, pools};
 use crate::command::{ClusterOp, Prepared};
 use crate::level::Level;
 use crate::refused::{Refused, User};
+use crate::state::pools::Location;
 use crate::state::{ClusterState, NodeKind, Tenure, VolumeRecord, check_settings};
 
 /// Maximum length of `continued_from`: the earlier incarnations of a member that was promoted after restarts.
@@ -100,6 +101,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::ForgetLongLeases { .. }
         | ClusterOp::Grant { .. }
         | ClusterOp::Placement(_)
+        | ClusterOp::Job(_)
         | ClusterOp::Life(..)
         | ClusterOp::Mirror(_)
         | ClusterOp::Label(_)
@@ -210,6 +212,11 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
         )));
     }
     nodes.iter().try_for_each(|node| check_data_node(state, *node))?;
+    for &node in &nodes {
+        let pool = state.pools.location(new.id, node).and_then(Location::pool);
+        let closed = |_| Refused::Overtaken(format!("{} is being emptied", state.node_label(node)));
+        state.check_open(node, pool).map_err(closed)?;
+    }
     check_newest(state, new.first)?;
     let mut slots_used = SlotSet::default();
     let mut replicas = Vec::with_capacity(nodes.len());
@@ -310,6 +317,7 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
     if v.replica(node).is_some() {
         return Err(Refused::Exists(format!("{node} holds a replica of volume {} already", v.name)));
     }
+    state.check_open(node, None)?;
     if state.pools.leftover(v.id, node).is_some() {
         let node = state.node_label(node);
         return Err(Refused::Busy(format!(

@@ -15,7 +15,7 @@ mod settling;
 #[cfg(test)]
 mod tests;
 
-pub use crate::state::bursts::FEW_VOLUMES_MAX;
+pub use crate::listing::FEW_VOLUMES_MAX;
 pub use crate::state::findings::{
     ALIKE_MAX, About, FindingKey, FindingKind, Findings, HealthOp, Nature, OPEN_MAX, OpenFinding, Severity,
     Subject,

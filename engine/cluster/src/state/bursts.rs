@@ -11,8 +11,6 @@ use super::history::{Entry, EntryKind};
 use super::notices::Notice;
 use crate::level::Level;
 
-/// Up to this number of volumes, nothing is summed up: every view, the history and the notifications name each volume.
-pub const FEW_VOLUMES_MAX: usize = 64;
 /// A burst is over after so many milliseconds without an event.
 const QUIET_MS: u64 = 5000;
 /// A burst is over after so many milliseconds at the latest.
@@ -78,7 +76,7 @@ impl ClusterState {
     /// True if similar events and findings of volumes are summed up.
     #[must_use]
     pub fn has_many_volumes(&self) -> bool {
-        self.level >= Level::MANY_VOLUMES && self.volumes.len() > FEW_VOLUMES_MAX
+        self.level >= Level::MANY_VOLUMES && self.volumes.len() > crate::listing::FEW_VOLUMES_MAX
     }
 
     /// Appends an entry to the history, unless it is only counted.

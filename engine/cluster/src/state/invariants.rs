@@ -167,6 +167,9 @@ impl ClusterState {
         if v.relocation.is_some_and(|it| v.replica(it.from).and(v.replica(it.to)).is_none()) {
             return Some("a replica of its relocation is gone");
         }
+        if v.wish.as_ref().is_some_and(|wish| wish.check().is_err()) {
+            return Some("it wishes for too few or too many copies");
+        }
         v.check_grants()
     }
 }

@@ -8,6 +8,7 @@ use blkrepl_core::types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::pools::Location;
+use super::wish::Wish;
 use super::{ClusterState, VolumeRecord};
 use crate::level::Level;
 
@@ -35,6 +36,8 @@ pub enum PlacementOp {
         #[serde(rename = "site")]
         location: Option<Location>,
     },
+    /// Sets the wish of a volume.
+    Wish(VolumeId, Wish),
 }
 
 impl PlacementOp {
@@ -42,13 +45,14 @@ impl PlacementOp {
     pub(crate) fn level(&self) -> Level {
         match self {
             Self::Zone(..) | Self::FollowWriter(..) | Self::Relocate { .. } => Level::FLEET,
+            Self::Wish(..) => Level::JOBS,
         }
     }
 
     /// True if the operation sets an option of a volume, and so may be committed together with its other settings.
     pub(crate) fn describes_a_volume(&self) -> bool {
         match self {
-            Self::FollowWriter(..) => true,
+            Self::FollowWriter(..) | Self::Wish(..) => true,
             Self::Zone(..) | Self::Relocate { .. } => false,
         }
     }
@@ -83,18 +87,6 @@ impl ClusterState {
     #[must_use]
     pub fn zone_mates(&self, node: NodeId, others: impl IntoIterator<Item = NodeId>) -> usize {
         others.into_iter().filter(|other| self.zone_of(*other) == self.zone_of(node)).count()
-    }
-
-    /// Reorders nodes so that each is the best of a zone with the fewest of the nodes before it, and of those `taken`.
-    #[must_use]
-    pub fn spread(&self, taken: &[NodeId], mut best_first: Vec<NodeId>) -> Vec<NodeId> {
-        let mut chosen = taken.to_vec();
-        while let Some(at) =
-            (0..best_first.len()).min_by_key(|at| self.zone_mates(best_first[*at], chosen.iter().copied()))
-        {
-            chosen.push(best_first.remove(at));
-        }
-        chosen.split_off(taken.len())
     }
 
     /// The node on whose machine the only host runs that may write to a volume.

@@ -1,7 +1,7 @@
 //! Pools, and where the replicas lie that a command has placed. A node that was away learns from this what it has to
 //! make and to remove. It never removes anything merely because the cluster state does not mention it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use blkrepl_core::types::{Epoch, NodeId, VolumeId};
@@ -262,6 +262,10 @@ pub struct Pools {
     /// The limits that are not the default, by the name of their pools.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, PoolLimits>,
+    /// The nodes that have lost their last pool, while other nodes have pools. Their own directories were never meant
+    /// for replicas.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub given_up: BTreeSet<NodeId>,
 }
 
 impl Pools {
@@ -280,6 +284,35 @@ impl Pools {
     #[must_use]
     pub fn limits_of(&self, pool: &str) -> PoolLimits {
         self.limits.get(pool).copied().unwrap_or_default()
+    }
+
+    /// The pool that takes a new replica on a node: the one that is `named`, else the first of those `used` by the
+    /// volume, else the only one. `None` if the node has no pool.
+    ///
+    /// # Errors
+    /// The node, which is called `label`, lacks the named pool, or has several that fit equally.
+    pub fn choose(
+        &self,
+        (node, label): (NodeId, &str),
+        named: Option<&str>,
+        used: &[&str],
+    ) -> Result<Option<(&String, &Backing)>, Refused> {
+        let own = self.by_node.get(&node);
+        let find = |name: &str| own?.get_key_value(name);
+        if let Some(pool) = named {
+            return find(pool).map(Some).ok_or_else(|| {
+                Refused::NotFound(format!(
+                    "{label} has no pool {pool}; see `blkrepl pool list`, and `blkrepl pool add --help`"
+                ))
+            });
+        }
+        match used.iter().find_map(|name| find(name)) {
+            None if self.of(node).count() > 1 => {
+                let names = Vec::from_iter(self.of(node).map(|(name, _)| name.as_str())).join(", ");
+                Err(Refused::Invalid(format!("{label} has the pools {names}; choose one with --pool")))
+            }
+            found => Ok(found.or_else(|| self.of(node).next())),
+        }
     }
 
     /// The location of a replica.
@@ -303,6 +336,7 @@ impl Pools {
     /// node. Nothing becomes a leftover: a creation may have succeeded without that node's knowledge.
     pub fn keep_only(&mut self, node: NodeId, exist: impl Fn(&VolumeId) -> bool) {
         self.by_node.retain(|of, _| *of == node);
+        self.given_up.clear();
         self.leftovers.retain(|left| left.node == node);
         self.placed.values_mut().for_each(|placement| placement.locations.retain(|of, _| *of == node));
         self.placed.retain(|volume, placement| exist(volume) && !placement.locations.is_empty());

@@ -88,13 +88,13 @@ fn run(args: &Args) -> anyhow::Result<()> {
     println!("{:22} {:>6}  {:44} named tests", "mutation", "seeds", "found by");
     for row in rows {
         let (seeds, found, seen) = match row.by {
-            By::Seeds(_) | By::Control if !args.no_seeds => {
+            By::Seeds(_) | By::Control | By::Planner if !args.no_seeds => {
                 match seeds::hunt(row, args.first, args.seeds, jobs, args.lockstep) {
                     Some(hit) => ((hit.seed - args.first + 1).to_string(), hit.broken.0, true),
                     None => (format!(">{}", args.seeds), "NOTHING: IT SURVIVES".into(), false),
                 }
             }
-            By::Seeds(_) | By::Control => ("-".into(), "(simulator left out)".into(), true),
+            By::Seeds(_) | By::Control | By::Planner => ("-".into(), "(simulator left out)".into(), true),
             By::Model(_) | By::Test(_) => ("-".into(), row.by.to_string(), true),
         };
         let verdict = match &binaries {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use blkrepl_core::mutation::{Mutation, set};
 use blkrepl_sim::lockstep::control;
-use blkrepl_sim::{Invariant, run, run_lockstep};
+use blkrepl_sim::{Invariant, planner, run, run_lockstep};
 
 use super::table::{Aim, By, Row};
 
@@ -31,6 +31,8 @@ enum Simulator {
     Lockstep(Aim),
     /// The control plane alone, with production's Raft.
     Control,
+    /// The planner, on a model of nodes and disks.
+    Planner,
 }
 
 impl Simulator {
@@ -39,6 +41,7 @@ impl Simulator {
             By::Seeds(aim) if lockstep => Some(Self::Lockstep(aim)),
             By::Seeds(aim) => Some(Self::Cluster(aim)),
             By::Control => Some(Self::Control),
+            By::Planner => Some(Self::Planner),
             By::Model(_) | By::Test(_) => None,
         }
     }
@@ -47,6 +50,7 @@ impl Simulator {
         match self {
             Self::Cluster(aim) | Self::Lockstep(aim) => format!("{aim:?}"),
             Self::Control => "control".into(),
+            Self::Planner => "planner".into(),
         }
     }
 
@@ -69,6 +73,10 @@ impl Simulator {
             Self::Control => {
                 let violation = control::run(seed, None).err()?;
                 Some((format!("control plane: {}", violation.what), violation.text))
+            }
+            Self::Planner => {
+                let violation = planner::run(seed, None).err()?;
+                Some((format!("planner: {}", violation.rule), violation.text))
             }
         }
     }

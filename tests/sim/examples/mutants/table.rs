@@ -78,6 +78,8 @@ pub(crate) enum By {
     Seeds(Aim),
     /// The simulator of the control plane alone, with production's Raft.
     Control,
+    /// The simulator of the planner.
+    Planner,
     /// The model check of the data path, because the schedule is too rare for seeds: why.
     Model(&'static str),
     /// Nothing else, because the rule lives outside of what the simulator runs, or seeds rarely reach it: where,
@@ -88,7 +90,7 @@ pub(crate) enum By {
 impl fmt::Display for By {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Seeds(_) | Self::Control => f.write_str("seeds"),
+            Self::Seeds(_) | Self::Control | Self::Planner => f.write_str("seeds"),
             Self::Model(why) => write!(f, "by model b: {why}"),
             Self::Test(place) => write!(f, "by test: {place}"),
         }
@@ -113,7 +115,7 @@ macro_rules! table {
     };
 }
 
-use By::{Control, Model, Seeds, Test};
+use By::{Control, Model, Planner, Seeds, Test};
 use FaultKind as K;
 
 #[rustfmt::skip] // One mutation after the other, with the tests below it, is easier to read.
@@ -402,6 +404,13 @@ table! {
         "sim::snapshots::tests::p14_damage_on_the_next_primary_costs_no_snapshot"];
     TransferEvictsFirst: Test("the simulator has no mirror, and receives no stream"), [
         "snapshots::tests::room::p31_a_transfer_waits_for_room_beyond_the_limit_and_evicts_nothing"];
+    L1: Planner, ["cluster::planner::tests::rules::l1_the_old_replica_stays_while_another_one_is_out_of_sync"];
+    L2: Planner, ["cluster::planner::tests::rules::l2_a_rebuild_takes_no_promised_room_unless_the_pool_allows_it"];
+    L3: Planner, ["cluster::planner::tests::rules::l3_a_replica_without_progress_is_lost"];
+    L4: Planner, ["cluster::planner::tests::rules::l4_a_copy_is_rebuilt_in_the_wished_pool"];
+    L5: Planner, ["cluster::planner::tests::rules::l5_a_drained_node_gets_no_replica"];
+    L6: Planner, ["cluster::planner::tests::rules::l6_a_volume_without_a_place_says_why"];
+    L7: Planner, ["cluster::planner::tests::rules::l7_a_dry_run_warns_of_the_layout_that_the_job_leaves"];
 }
 
 #[cfg(test)]

@@ -57,8 +57,8 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     let nodes = &draft.present.status.nodes;
     let mut replicas = volume.replicas.clone();
     if replicas.is_empty() {
-        replicas
-            .extend(nodes.iter().filter(|node| node.kind == NodeKind::Data).map(|node| node.name.clone()));
+        let open = nodes.iter().filter(|node| node.kind == NodeKind::Data && !node.closed);
+        replicas.extend(open.map(|node| node.name.clone()));
     }
     if let Some(copies) = volume.copies {
         let has_pool = |node: &String, pool: &String| {
@@ -70,7 +70,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         }
         replicas.clear();
     }
-    replicas.iter().for_each(|node| draft.need_data_node(&["volume", name, "replicas"], node));
+    replicas.iter().for_each(|node| check_takes(draft, name, node));
     check_count(draft, name, replicas.len());
     // The first node becomes primary, so it has to be there.
     replicas.sort_by_key(|name| !nodes.iter().any(|n| n.name == *name && n.reachable && n.duty.is_none()));
@@ -107,6 +107,18 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     set(draft, name, rest);
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
     snapshot_space::plan(draft, name, &Volume::default(), volume);
+}
+
+/// Notes a mistake unless a node may get a replica.
+fn check_takes(draft: &mut Draft<'_>, volume: &str, node: &str) {
+    let path = ["volume", volume, "replicas"];
+    draft.need_data_node(&path, node);
+    if draft.present.status.nodes.iter().any(|it| it.name == node && it.closed) {
+        let why = format!(
+            "{node} is emptied, and gets no replica; name another node, or type `blkrepl node undrain {node}`"
+        );
+        draft.places.wrong(&path, why);
+    }
 }
 
 /// The pool or the disk that the file names for the replica on `node`.
@@ -206,14 +218,23 @@ fn move_replicas(
     old: &Volume,
     new: &Volume,
 ) -> BTreeMap<String, Option<String>> {
-    let nodes = if new.replicas.is_empty() { &old.replicas } else { &new.replicas };
+    // The file is compared with the volume's wish. The cluster may have rebuilt a lost replica on another node.
+    let wish = draft.present.status.volume(name).and_then(|view| view.wish.as_ref());
+    let copies = wish.map_or(old.replicas.len(), |wish| wish.copies);
+    let is_wished = wish.is_some_and(|wish| wish.names(&new.replicas));
+    if is_wished && new.replicas.iter().any(|node| !old.replicas.contains(node)) {
+        let note =
+            format!("volume {name}: a lost replica was rebuilt, so it lies on {}", old.replicas.join(", "));
+        draft.plan.report.notes.push(note);
+    }
+    let nodes = if new.replicas.is_empty() || is_wished { &old.replicas } else { &new.replicas };
     let added: Vec<&String> = nodes.iter().filter(|node| !old.replicas.contains(node)).collect();
     let mut removed: Vec<&String> = old.replicas.iter().filter(|node| !nodes.contains(node)).collect();
     check_count(draft, name, old.replicas.len() + added.len());
     if !draft.options.deletes {
         draft.plan.report.kept.extend(removed.drain(..).map(|node| format!("replica of {name} on {node}")));
     }
-    if new.copies.is_some_and(|copies| usize::from(copies) != old.replicas.len()) {
+    if new.copies.is_some_and(|wanted| usize::from(wanted) != copies) {
         let note =
             format!("volume {name}: `copies` applies only to a new volume; name its nodes in `replicas`");
         draft.plan.report.notes.push(note);
@@ -230,7 +251,7 @@ fn move_replicas(
     }
     let used: Vec<&String> = old.replicas.iter().filter_map(|node| old.place(node)).collect();
     for node in &added {
-        draft.need_data_node(&["volume", name, "replicas"], node);
+        check_takes(draft, name, node);
         after.insert((*node).clone(), pools::place(draft, name, new, node, &used));
     }
     // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.

@@ -211,9 +211,10 @@ mod tests {
             assert_eq!(verdict.state.word(), level_word(kind.severity()), "{kind:?}");
             assert!(verdict.text.contains(&phrase), "{verdict:?}");
             let concerns_volume = matches!(kind.about(), About::Cluster | About::Volume | About::Replica);
-            // A volume whose replica moves has all its copies.
+            // A volume has all its copies while its replica moves, or a job runs.
+            let is_harmless = matches!(kind, FindingKind::Relocating | FindingKind::JobRuns);
             let is_ok = Verdict::of_volume(&status, "v00").state == PluginState::Ok;
-            assert!(!concerns_volume || is_ok == (kind == FindingKind::Relocating), "{kind:?}");
+            assert!(!concerns_volume || is_ok == is_harmless, "{kind:?}");
         }
     }
 

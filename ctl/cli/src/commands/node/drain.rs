@@ -25,6 +25,6 @@ pub(crate) struct NodeDrainArgs {
 
 impl NodeDrainArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

@@ -8,7 +8,8 @@ use crate::run::Invocation;
 
 /// Move all replicas of a node to other nodes, without lowering the number of copies.
 ///
-/// The node is marked as drained, so that it gets no new replicas. It may be dead. Its services do not move.
+/// The node is marked as drained, and gets no new replicas until `node undrain`. It may be dead. Its services do not
+/// move.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Empty n4, before you remove it", "blkrepl node empty n4"),
@@ -20,6 +21,6 @@ pub(crate) struct NodeEmptyArgs {
 
 impl NodeEmptyArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

@@ -10,8 +10,8 @@ use crate::run::Invocation;
 ///
 /// Each of its volumes loses a copy, unless `node empty` has first moved the replicas to other nodes.
 ///
-/// The last good copy of a volume, the last node and the asked node are never removed. If the command was interrupted,
-/// repeat it. If it then finds no such node, the first run had finished.
+/// The last good copy of a volume, the last node and the asked node are never removed. The work goes on as a job if
+/// the command is lost; see `blkrepl job list`. Ctrl-C cancels it.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("See what removing n4 would do", "blkrepl node remove n4 --dry-run"),
@@ -24,6 +24,6 @@ pub(crate) struct NodeRemoveArgs {
 
 impl NodeRemoveArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

@@ -11,8 +11,8 @@ use crate::run::Invocation;
 /// The new node takes the old node's place in the `nodes` of services, and needs its own `[services]` section. If one
 /// volume cannot be copied, the others still move.
 ///
-/// The last good copy of a volume and the asked node are never removed. If the command was interrupted, repeat it. If
-/// it then finds no such node, the first run had finished.
+/// The last good copy of a volume and the asked node are never removed. The work goes on as a job if the command is
+/// lost; see `blkrepl job list`. Ctrl-C cancels it.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Replace n2 by n4, which has joined already", "blkrepl node replace n2 --by n4"),
@@ -24,6 +24,6 @@ pub(crate) struct NodeReplaceArgs {
 
 impl NodeReplaceArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

@@ -20,6 +20,6 @@ pub(crate) struct PoolEmptyArgs {
 
 impl PoolEmptyArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&self.request)
+        invocation.run_job(&self.request)
     }
 }

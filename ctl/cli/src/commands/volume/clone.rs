@@ -49,6 +49,10 @@ pub(super) fn create(
         };
         request = placement.request_with_data(&name, request.size, count)?;
     }
+    if placement.no_room_check {
+        // Without a figure, the node would count the data itself.
+        request.fill_bytes = Some(0);
+    }
     request.from = Some(point.map_or_else(|| from.into(), |point| point.to_string()));
     let text = format!("{}\nit holds a copy of {from}", create_volume(invocation, &request)?.text);
     let done = Done { text, ..wait(invocation, &name, has_job.is_none(), &interrupt)? };

@@ -18,6 +18,11 @@ pub(crate) struct PlacementArgs {
     #[arg(long, value_name = "COUNT", conflicts_with = "replicas")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
     copies: Option<u8>,
+    /// With --copies: begin with as few replicas as this, if too few nodes can take one now. The cluster adds the
+    /// others as soon as it can.
+    #[arg(long, value_name = "COUNT", requires = "copies", conflicts_with = "replicas")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
+    min_copies: Option<u8>,
     /// With --copies: put the primary on the machine of this host, if a data node there can take it.
     #[arg(long, value_name = "HOST", requires = "copies", conflicts_with = "replicas")]
     #[arg(value_hint = clap::ValueHint::Hostname)]
@@ -39,7 +44,7 @@ pub(crate) struct PlacementArgs {
     /// Succeed, and change nothing, if the volume exists and has all that this command names.
     #[arg(long)]
     pub(crate) if_missing: bool,
-    /// Copy a snapshot or a backup although its data seems not to fit, as on a disk that compresses.
+    /// Copy a volume, a snapshot or a backup although its data seems not to fit, as on a disk that compresses.
     #[arg(long)]
     pub(crate) no_room_check: bool,
     #[command(flatten)]
@@ -63,6 +68,7 @@ impl PlacementArgs {
             pool: self.pool.clone(),
             disks: self.disk.clone(),
             copies: self.copies,
+            min_copies: self.min_copies,
             near: self.near.clone(),
             if_missing: self.if_missing,
             ..Default::default()

@@ -152,6 +152,7 @@ impl NodeCall {
 }
 
 #[derive(Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "an answer is unpacked as soon as it arrives")]
 pub enum NodeAnswer {
     Ok,
     Replicas(OwnReplicas),

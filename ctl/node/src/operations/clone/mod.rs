@@ -16,9 +16,9 @@ use blkrepl_transfer::{copy_of, member_id};
 
 use super::outcome::done;
 use super::status::partial_status;
-use super::volume::create;
 use super::volume::users::{LEAVING_TIMEOUT, check_unused};
-use super::{Operations, snapshot};
+use super::volume::{create, room};
+use super::{Operations, pools, snapshot};
 
 /// Creates a volume, which is a clone if the request names a source.
 pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeCreate) -> Result<Done, Refusal> {
@@ -60,14 +60,28 @@ async fn with_job(
         )));
     }
     let blank = source.life.blank || job.point.is_some_and(|id| source.life.blank_snapshots.contains(&id));
+    let fill_bytes = match request.fill_bytes {
+        None if state.volume_by_name(&request.volume).is_none() => data_of(ops, source, job.is_live).await,
+        counted => counted,
+    };
     let what = copy_of(from);
     let job = Some(Box::new(job));
     Ok(VolumeCreate {
         size: request.size.max(size),
         blank,
+        fill_bytes,
         fill: Some(Fill { source: id, what, is_finished: false, before: None, job }),
         ..request.clone()
     })
+}
+
+/// The bytes that a copy takes, by what the source's primary takes now. A snapshot may also have blocks in the snapshot
+/// space. `None` if the primary does not say, or lies on a whole disk.
+async fn data_of(ops: &Arc<Operations>, source: &VolumeRecord, is_live: bool) -> Option<u64> {
+    pools::measure(ops, &[source.primary?.node], ops.state().applied).await;
+    let taken = room::taken_by_primary(&ops.cluster, source).await?;
+    let store = if is_live { source.geometry.store_size() } else { 0 };
+    Some(taken.saturating_sub(store).min(source.geometry.size()))
 }
 
 /// Answers a repeated request, and begins a job again that was given up. `None` if another volume has the name.

@@ -73,7 +73,17 @@ fn request(
     nodes.sort_by_key(|node| model.primary.is_none_or(|primary| primary.node != *node));
     let pool_on = |node: &_| state.pools.location(model.id, *node).and_then(Location::pool);
     let pool = pool_on(&nodes[0]).filter(|pool| nodes.iter().all(|node| pool_on(node) == Some(pool)));
+    // The planner chooses, if the model's nodes are not those that it wishes for, or may get nothing new.
+    let wish = state.wish(model);
+    let is_open = |node: &_| state.check_open(*node, pool_on(node)).is_ok();
+    let is_named = wish.nodes.len() == nodes.len()
+        && nodes.iter().all(|node| wish.nodes.contains(node) && is_open(node));
+    let copies = if is_named { None } else { u8::try_from(wish.copies).ok() };
+    if !is_named {
+        nodes.clear();
+    }
     Ok(VolumeCreate {
+        copies,
         volume: wanted.name.clone(),
         size: wanted.size,
         replicas: nodes.iter().map(|node| state.node_label(*node)).collect(),

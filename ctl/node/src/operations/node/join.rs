@@ -19,7 +19,6 @@ use blkrepl_membership::peers::tls::enrol::Newcomer;
 use blkrepl_raft::join::{Contact, Token, bound_key_of, key_of};
 use blkrepl_tls::PublicKey;
 
-use super::remove::meaning;
 use crate::operations::{Operations, security};
 
 /// The default validity of a join token, in seconds.
@@ -240,6 +239,20 @@ impl Handler<calls::Admit> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Admit) -> Result<String, Refusal> {
         let calls::Admit { node: id, secret, database, addrs } = call;
         admit(self, Newcomer { id, secret, database, addrs, key: None }).await
+    }
+}
+
+/// A warning about the limits of a cluster with only one or two nodes.
+pub(crate) fn meaning(state: &ClusterState) -> Option<String> {
+    let names: Vec<&str> = state.nodes.values().map(|node| node.name.as_str()).collect();
+    match names[..] {
+        [one] => Some(format!("{one} is the only node now: no other node takes over when it fails")),
+        [one, other] => Some(format!(
+            "The cluster has two nodes, {one} and {other}. One of them votes. When that one fails, the other does not \
+             take over. Add a third node, which may be a small one that only votes: `blkrepl node add NAME {}`",
+            if state.security.is_some() { "--vote-only" } else { "--witness" }
+        )),
+        _ => None,
     }
 }
 

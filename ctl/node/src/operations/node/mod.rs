@@ -1,6 +1,4 @@
-//! Operations on a node: join and rejoin, set its zone, drain, remove and replace.
+//! Operations on nodes: invitations and zones. A node is drained, emptied and removed by a job.
 
-pub(crate) mod drain;
 pub(crate) mod join;
-pub(crate) mod remove;
 pub(crate) mod zone;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_api::backups::BackupStatus;
 use blkrepl_api::checksums::ChecksumView;
 use blkrepl_api::issued::Issued;
+use blkrepl_api::jobs::{JobView, WishView};
 use blkrepl_api::protection::{ScheduleStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
@@ -77,6 +78,7 @@ impl Gathered<'_> {
             services: ServiceView::all(self.state),
             mirrors: mirrors::all(self.state, &self.answers, self.now),
             hosts: Vec::new(),
+            jobs: self.state.jobs.running().map(|job| JobView::of(self.state, job)).collect(),
             requires_backups: self.state.plans.are_required,
             maintenance: self.state.services.maintenance,
             missing: Vec::new(),
@@ -107,6 +109,7 @@ impl Gathered<'_> {
             control_flush_ms: self.answers.get(&n.id).and_then(|a| a.flush_ms),
             refused: self.answers.values().find_map(|a| a.refused.get(&n.id).cloned()),
             duty: self.state.duties.get(&n.id).copied(),
+            closed: self.state.check_open(n.id, None).is_err(),
             zone: self.state.zones.get(&n.id).cloned(),
             votes: self.voters.contains(&n.id),
             vote_only: self.state.only_votes(n.id),
@@ -172,6 +175,8 @@ impl Gathered<'_> {
             attached: v.holder().map(str::to_owned),
             tenure: v.grants.as_ref().and_then(|_| v.tenure.clone()),
             life: v.life.clone(),
+            wish: WishView::of(self.state, v),
+            waits: self.leader.and_then(|leader| self.answers.get(&leader)?.waits_of(v.id)).cloned(),
             relocation: v.relocation.map(|it| [it.from, it.to].map(|node| self.state.node_label(node))),
             grants: v.grants.clone(),
             allow: security::allowed(self.state, v.id),

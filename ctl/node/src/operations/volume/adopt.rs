@@ -30,7 +30,7 @@ use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 use blkrepl_membership::events::NewEvent;
 
 use super::begin::{Begun, Described, begin};
-use super::locations::Wish;
+use super::locations::Named;
 use super::{create, reservation, spec};
 use crate::operations::Operations;
 use crate::operations::outcome::{done, with_service_note};
@@ -99,15 +99,15 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
         return Err(Refusal::invalid(text));
     }
     let mut new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes.clone())? };
-    let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
+    let named = Named { disk: None, pool: wanted.pool.as_deref() };
     for node in nodes.into_iter().filter(|node| !places.contains_key(node)) {
-        new.locations.extend(wish.location(&state, node, None)?.map(|location| (node, location)));
+        new.locations.extend(named.location(&state, node, None)?.map(|location| (node, location)));
     }
     let mut described = Described::of(ops, wanted, &new).await?;
     new.known = reservation::supersede(ops, new.file_stem()).await?;
     let is_named = !wanted.replicas.is_empty();
     let mut plan = AdoptionPlan { ops, state, new, first, places, overwrite, is_named };
-    let found = plan.look(wish).await?;
+    let found = plan.look(named).await?;
     plan.judge(&found).await?;
     let sums = described.fit(&plan.state, name, found.iter().find(|(_, it)| it.is_tight).map(|(id, _)| *id));
     for (node, location) in &plan.new.locations {
@@ -176,7 +176,7 @@ impl AdoptionPlan<'_> {
     /// Has each node inspect the file or disk for its replica. A node that does not answer is left out, because it does
     /// the inspection itself when it is back. But the node must answer if the adopted disk was DRBD's, or if `--adopt`,
     /// `--disk` or `--overwrite` names the node.
-    async fn look(&mut self, wish: Wish<'_>) -> Result<BTreeMap<NodeId, Inspection>, Refusal> {
+    async fn look(&mut self, named: Named<'_>) -> Result<BTreeMap<NodeId, Inspection>, Refusal> {
         let mut found = BTreeMap::new();
         let mut away = Vec::new();
         for id in self.new.replicas.clone() {
@@ -190,7 +190,7 @@ impl AdoptionPlan<'_> {
                         continue;
                     }
                 };
-                create::settle_location(&mut self.new, &self.state, id, wish, &findings)?;
+                create::settle_location(&mut self.new, &self.state, id, named, &findings)?;
                 if findings.configured.is_none() {
                     found.insert(id, findings);
                     continue;

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::life::LifeOp;
+use blkrepl_cluster::placement::PlacementOp;
+use blkrepl_cluster::wish::Wish;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
 use blkrepl_core::types::{Member, NodeId, VolumeSettings};
 use blkrepl_disks::files::NewVolume;
@@ -44,6 +46,12 @@ pub(super) async fn begin(
         return Err(
             RefusalKind::NoQuorum.with("the cluster is not formed yet: start every founder of node.toml")
         );
+    }
+    if let Some(least) = wanted.min_copies {
+        check_level(&ops.state(), Level::JOBS, "begin a volume with fewer copies")?;
+        if least == 0 || Some(least) > wanted.copies {
+            return Err(Refusal::invalid("--min-copies goes with --copies, and takes 1 up to that number"));
+        }
     }
     if let Some(done) = existing(ops, wanted).await? {
         return Ok(Begun::Answer(done));
@@ -84,6 +92,21 @@ async fn existing(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Option
     )))
 }
 
+/// What a request wishes of the replicas. Without `--copies`, it has named all their nodes, or has meant all nodes.
+fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
+    let has_disk = |node: &NodeId| wanted.disks.iter().any(|disk| disk.node == state.node_label(*node));
+    Wish {
+        copies: wanted.copies.map_or(new.replicas.len(), usize::from),
+        pool: wanted.pool.clone(),
+        nodes: new
+            .replicas
+            .iter()
+            .copied()
+            .filter(|node| wanted.copies.is_none() || has_disk(node))
+            .collect(),
+    }
+}
+
 /// The description of a new volume, as far as it can be committed before its first member is known.
 pub(super) struct Described {
     settings: VolumeSettings,
@@ -109,6 +132,9 @@ impl Described {
         };
         let settings = spec.change.of(initial);
         let mut parts = spec::parts(ops, new.id, &spec).await?;
+        if state.level >= Level::JOBS {
+            parts.push(ClusterOp::Placement(PlacementOp::Wish(new.id, wish(&state, wanted, new))));
+        }
         if wanted.blank {
             check_level(&state, Level::FLEET, "record that a volume is blank")?;
             parts.push(ClusterOp::Life(new.id, LifeOp::Blank));
@@ -119,7 +145,10 @@ impl Described {
         }
         let described = Self { settings, parts, has_default_sums };
         // Any node that has run stands in for the first member, which may be about to start.
-        let mut data = state.nodes.values().filter(|node| node.kind == NodeKind::Data);
+        let mut data = state
+            .nodes
+            .values()
+            .filter(|node| node.kind == NodeKind::Data && state.check_open(node.id, None).is_ok());
         if let Some(any) =
             data.find_map(|node| Some(Member { node: node.id, incarnation: node.incarnation? }))
         {

@@ -40,7 +40,7 @@ use blkrepl_membership::events::NewEvent;
 use blkrepl_replicas::volumes::Opening;
 
 use super::begin::{Begun, Described, begin};
-use super::locations::{self, Wish};
+use super::locations::{self, Named};
 use super::reservation::{self, Plan};
 use super::room;
 use crate::operations::Operations;
@@ -147,7 +147,7 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
     let mut results = ops.cluster.call_all(asked, examine_timeout(&new)).await;
     results.sort_by_key(|(id, _)| *id);
     for (id, result) in &results {
-        let wish = locations::wish_for(wanted, &state, *id);
+        let place = locations::named_for(wanted, &state, *id);
         match result {
             Ok(found)
                 if asker::current().is_some() && is_configured(found, new.locations.contains_key(id)) =>
@@ -159,8 +159,9 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
                 );
                 return Err(RefusalKind::Denied.with(text));
             }
-            Ok(findings) => settle_location(&mut new, &state, *id, wish, findings)?,
-            Err(CallError::Unanswered(why)) if wish.disk.is_some() => return Err(why.clone()),
+            Ok(found) if found.is_unnamed => locations::check_directory(&state, *id)?,
+            Ok(findings) => settle_location(&mut new, &state, *id, place, findings)?,
+            Err(CallError::Unanswered(why)) if place.disk.is_some() => return Err(why.clone()),
             Err(_) => {}
         }
     }
@@ -185,7 +186,16 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
         format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
     });
     let chosen = wanted.copies.map_or_else(String::new, |_| format!(" on {}", named.join(" and ")));
-    let remarks = format!("{chosen}{}{sums}{home}", survey.remarks());
+    let short = wanted.copies.filter(|copies| usize::from(*copies) > named.len()).map_or_else(
+        String::new,
+        |copies| {
+            format!(
+                ". It has only {} of its {copies} copies, until more data nodes can take one",
+                named.len()
+            )
+        },
+    );
+    let remarks = format!("{chosen}{short}{}{sums}{home}", survey.remarks());
     let _hold = if wanted.dry_run { None } else { reservation::reserve(ops, &mut new).await? };
     Ok(Plan { wanted: wanted.clone(), described, new, first, remarks, _hold })
 }
@@ -238,11 +248,11 @@ pub(crate) fn settle_location(
     new: &mut NewVolume,
     state: &ClusterState,
     node: NodeId,
-    wish: Wish<'_>,
+    place: Named<'_>,
     findings: &Inspection,
 ) -> Result<(), Refusal> {
     let Some(configured) = &findings.configured else { return Ok(()) };
-    if wish.is_named() {
+    if place.is_named() {
         return Err(Refusal::invalid(format!(
             "{}: node.toml puts {} on {}. Leave --pool and --disk out, or remove `data` from that section",
             state.node_label(node),
@@ -351,9 +361,12 @@ pub(crate) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
     let mut nodes = named.iter().map(|name| find_node(state, name)).collect::<Result<Vec<_>, _>>()?;
     if nodes.is_empty() {
         nodes = state.nodes.values().filter(|n| n.kind == NodeKind::Data).map(|n| n.id).collect();
+        nodes.retain(|node| state.check_open(*node, None).is_ok() && !state.pools.given_up.contains(node));
         nodes.sort_by_key(|node| !state.does_full_part(*node));
     }
-    let first = *nodes.first().ok_or_else(|| Refusal::failed("there is no data node"))?;
+    nodes.iter().try_for_each(|node| state.check_open(*node, None))?;
+    let first =
+        *nodes.first().ok_or_else(|| Refusal::failed("there is no data node that may get a replica"))?;
     nodes.sort_unstable();
     if let Some(twice) = nodes.windows(2).find(|pair| pair[0] == pair[1]) {
         let name = state.node_label(twice[0]);

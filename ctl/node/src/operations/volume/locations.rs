@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_api::request::{NodeReplace, VolumeCreate};
 use blkrepl_api::{NodePath, Refusal, RefusalKind};
+use blkrepl_cluster::jobs::Heir;
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level};
 use blkrepl_core::types::{NodeId, VolumeId};
@@ -11,14 +12,14 @@ use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
 
 /// What an operator has said about the location of a replica.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Wish<'a> {
+pub(crate) struct Named<'a> {
     /// The file or disk, which takes precedence.
     pub disk: Option<&'a NodePath>,
     /// The name of the pool.
     pub pool: Option<&'a str>,
 }
 
-impl Wish<'_> {
+impl Named<'_> {
     /// Whether the operator has named a location. Otherwise, the node's config takes precedence over its pools.
     pub(crate) fn is_named(self) -> bool {
         self.disk.is_some() || self.pool.is_some()
@@ -46,31 +47,30 @@ impl Wish<'_> {
             }
             return Ok(Some(location));
         }
-        let all: Vec<_> = state.pools.of(node).collect();
-        let used: Vec<&str> =
-            volume.into_iter().flat_map(|id| state.pools.locations(id)).filter_map(Location::pool).collect();
-        let fits = |name: &str| {
-            self.pool.map_or_else(|| all.len() == 1 || used.contains(&name), |pool| pool == name)
-        };
-        let names = || all.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
-        match (all.iter().find(|(name, _)| fits(name)), self.pool) {
-            (Some(&(name, backing)), _) => {
-                Ok(Some(Location::Pool { name: name.clone(), backing: backing.clone() }))
-            }
-            (None, None) if all.is_empty() => Ok(None),
-            (None, None) => Err(RefusalKind::Invalid
-                .with(format!("{label} has the pools {}; choose one with --pool", names()))),
-            (None, Some(pool)) => Err(RefusalKind::NotFound.with(format!(
-                "{label} has no pool {pool}; see `blkrepl pool list`, and `blkrepl pool add --help`"
-            ))),
-        }
+        let used = Vec::from_iter(
+            volume.into_iter().flat_map(|id| state.pools.locations(id)).filter_map(Location::pool),
+        );
+        let pool = state.pools.choose((node, &label), self.pool, &used)?;
+        Ok(pool.map(|(name, backing)| Location::Pool { name: name.clone(), backing: backing.clone() }))
     }
 }
 
-/// The wish of `volume create` for one node.
-pub(crate) fn wish_for<'a>(wanted: &'a VolumeCreate, state: &ClusterState, node: NodeId) -> Wish<'a> {
+/// Fails if a replica must not be a file in a node's own directory, because that node has lost its last pool.
+pub(crate) fn check_directory(state: &ClusterState, node: NodeId) -> Result<(), Refusal> {
+    if !state.pools.given_up.contains(&node) {
+        return Ok(());
+    }
+    let name = state.node_label(node);
+    Err(RefusalKind::NotFound.with(format!(
+        "{name} has no pool any more, and the replica would be a file in its directory. Give it a pool (`blkrepl pool \
+         add`), or name a disk with --disk {name}:PATH"
+    )))
+}
+
+/// What `volume create` names for one node.
+pub(crate) fn named_for<'a>(wanted: &'a VolumeCreate, state: &ClusterState, node: NodeId) -> Named<'a> {
     let label = state.node_label(node);
-    Wish { disk: wanted.disks.iter().find(|disk| disk.node == label), pool: wanted.pool.as_deref() }
+    Named { disk: wanted.disks.iter().find(|disk| disk.node == label), pool: wanted.pool.as_deref() }
 }
 
 /// The volume that a `--disk` of `node replace` is for, if it says so.
@@ -78,19 +78,14 @@ fn volume_of(disk: &NodePath) -> Option<&str> {
     disk.node.split_once('=').map(|(volume, _)| volume)
 }
 
-/// The wish of `node replace` for one volume.
-pub(crate) fn wish_of_replacement<'a>(request: &'a NodeReplace, volume: &str) -> Wish<'a> {
-    let find = |named| request.disks.iter().find(|disk| volume_of(disk) == named);
-    Wish { disk: find(Some(volume)).or_else(|| find(None)), pool: request.pool.as_deref() }
-}
-
-/// Fails unless each volume that `node replace` has yet to copy has a location, and each `--disk` is for one volume.
-pub(crate) fn check_replacement(
+/// Where the replicas lie that `node replace` has yet to copy. Fails unless each of them has a location, and each
+/// `--disk` is for one volume.
+pub(crate) fn heir(
     state: &ClusterState,
     request: &NodeReplace,
     old: NodeId,
     new: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<Heir, Refusal> {
     let invalid = || Err(Refusal::invalid("name one disk for each volume, as --disk VOLUME=NODE:PATH"));
     for (at, disk) in request.disks.iter().enumerate() {
         volume_of(disk).map(|name| find_volume(state, name)).transpose()?;
@@ -101,15 +96,25 @@ pub(crate) fn check_replacement(
             return invalid();
         }
     }
+    let mut heir =
+        Heir { node: new, as_file: request.as_file, pool: request.pool.clone(), disks: Vec::new() };
     let mut unnamed = 0;
     for volume in state.volumes.values().filter(|v| v.replica(old).is_some() && v.replica(new).is_none()) {
-        let wish = wish_of_replacement(request, &volume.name);
-        unnamed += usize::from(wish.disk.is_some_and(|disk| volume_of(disk).is_none()));
-        if wish.is_named() || !request.as_file {
-            wish.location(state, new, Some(volume.id))?;
+        let find = |named| request.disks.iter().find(|disk| volume_of(disk) == named);
+        let place =
+            Named { disk: find(Some(&volume.name)).or_else(|| find(None)), pool: request.pool.as_deref() };
+        unnamed += usize::from(place.disk.is_some_and(|disk| volume_of(disk).is_none()));
+        let location = if place.is_named() || !request.as_file {
+            place.location(state, new, Some(volume.id))?
+        } else {
+            None
+        };
+        state.check_open(new, location.as_ref().and_then(Location::pool))?;
+        if let Some(Location::Disk(path)) = location {
+            heir.disks.push((volume.id, path));
         }
     }
-    if unnamed > 1 { invalid() } else { Ok(()) }
+    if unnamed > 1 { invalid() } else { Ok(heir) }
 }
 
 /// The locations of a new volume's replicas.
@@ -128,9 +133,9 @@ pub(crate) fn of_new(
     }
     let mut locations = BTreeMap::new();
     for &node in nodes {
-        locations.extend(
-            wish_for(wanted, state, node).location(state, node, None)?.map(|location| (node, location)),
-        );
+        let location = named_for(wanted, state, node).location(state, node, None)?;
+        state.check_open(node, location.as_ref().and_then(Location::pool))?;
+        locations.extend(location.map(|location| (node, location)));
     }
     Ok(locations)
 }

@@ -2,18 +2,17 @@
 //! `stored` and `ways` are steps that several commands share.
 
 pub(crate) mod adopt;
-pub(crate) mod batch;
 mod begin;
 pub(crate) mod clients;
 pub(crate) mod create;
 pub(crate) mod fill;
+pub(crate) mod follow_writer;
 pub(crate) mod grant;
 pub(crate) mod handover;
 pub(crate) mod locations;
 mod placement;
 pub(crate) mod promote;
 pub(crate) mod readers;
-pub(crate) mod rebuild;
 pub(crate) mod release;
 pub(crate) mod removal;
 pub(crate) mod rename;
@@ -22,7 +21,7 @@ pub(crate) mod reservation;
 pub(crate) mod resize;
 mod resync;
 pub(crate) mod retry;
-mod room;
+pub(crate) mod room;
 pub(crate) mod settings;
 pub(crate) mod snapshot_space;
 mod spec;

@@ -1,14 +1,14 @@
 //! Adds, removes and recreates replicas, and deletes volumes. Each request takes the next step according to the cluster
 //! state, and the caller repeats it until all is done. So an interrupted command can be repeated on any node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::{NodeReplace, ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
+use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
-use blkrepl_cluster::pools::{Location, PoolOp};
+use blkrepl_cluster::planner::Purpose;
+use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
@@ -19,15 +19,14 @@ use blkrepl_membership::cluster::{Cluster, calls};
 use blkrepl_membership::events::NewEvent;
 use blkrepl_replicas::volumes::OldCopy;
 
-use super::batch;
 use super::handover::{begin_at_primary, do_move};
-use super::locations::{self, Wish};
+use super::locations::{self, Named};
 use super::removal::{self, RemovalOptions};
 use super::users::{let_holder_leave, used_by};
 use super::{create, room, stored};
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
-use crate::operations::status::{partial_status, status};
+use crate::operations::status::partial_status;
 
 /// How long a volume may be unserved, or its primary busy with another change, before that is reported to the caller.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,9 +41,9 @@ pub(crate) struct Placing<'a> {
     /// The replica may be a file in the node's directory, although other replicas are on disks.
     pub(crate) as_file: bool,
     /// The pool or disk that the operator has named.
-    pub(crate) wish: Wish<'a>,
-    /// The absent node whose copy the replica restores.
-    pub(crate) instead_of: Option<NodeId>,
+    pub(crate) named: Named<'a>,
+    /// The cluster has chosen the place, so no operator can add a flag.
+    pub(crate) is_own_work: bool,
     /// The replica takes the place of one in a pool.
     pub(crate) leaves_pool: bool,
 }
@@ -52,8 +51,8 @@ pub(crate) struct Placing<'a> {
 /// Adds a replica. Repeated calls report its progress until it is in sync.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<Done, Refusal> {
     let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing, ref pool, ref disk } = *request;
-    let wish = Wish { disk: disk.as_ref(), pool: pool.as_deref() };
-    let placing = Placing { overwrite, as_file, wish, instead_of: None, leaves_pool: false };
+    let named = Named { disk: disk.as_ref(), pool: pool.as_deref() };
+    let placing = Placing { overwrite, as_file, named, is_own_work: false, leaves_pool: false };
     let state = ops.state();
     let on = find_node(&state, on)?;
     let record = find_volume(&state, volume)?;
@@ -73,8 +72,8 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<D
     add_on(ops, &state, record, on, placing).await
 }
 
-/// Like [`add`], for a caller that has already resolved the names.
-pub(crate) async fn add_on(
+/// Adds the replica unless it exists, and says how far it is.
+async fn add_on(
     ops: &Arc<Operations>,
     state: &ClusterState,
     record: &VolumeRecord,
@@ -89,18 +88,7 @@ pub(crate) async fn add_on(
     }
     if record.replica(on).is_none() {
         let (location, warning) = examine(&ops.cluster, state, record, on, placing).await?;
-        let expected_epoch = record.epoch;
-        let instead_of = placing.instead_of;
-        let op = match (location, instead_of) {
-            (None, None) => ClusterOp::AddReplica { volume: id, expected_epoch, node: on },
-            (location, _) => ClusterOp::Pool(PoolOp::AddReplica {
-                volume: id,
-                expected_epoch,
-                node: on,
-                location,
-                instead_of,
-            }),
-        };
+        let op = Purpose::Missing.command(state, record, on, location);
         if is_overtaken(&ops.cluster, op).await? {
             return Ok(changing(&ops.cluster, record).going());
         }
@@ -108,10 +96,7 @@ pub(crate) async fn add_on(
             return Err(not_shown(name, "the new replica"));
         }
         let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
-        let why = instead_of.map_or_else(String::new, |away| {
-            format!(", because the one on {} is lost", state.node_label(away))
-        });
-        let text = format!("volume {name} gets a replica on {on_name}{why}{warning}");
+        let text = format!("volume {name} gets a replica on {on_name}{warning}");
         ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));
         return Ok(done(&ops.cluster, id, text).going());
     }
@@ -130,95 +115,6 @@ pub(crate) async fn add_on(
     Ok(done(&ops.cluster, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
 }
 
-/// Takes one step of moving the replicas of the node `old` to the node `new`; `None` when `old` has no replica left. A
-/// blocked volume does not hold up the other volumes, because after the loss of a node each waiting volume is degraded.
-pub(crate) async fn pass_on(
-    ops: &Arc<Operations>,
-    state: &Arc<ClusterState>,
-    old: NodeId,
-    new: NodeId,
-    request: &NodeReplace,
-) -> Result<Option<Done>, Refusal> {
-    let NodeReplace { lost, as_file, .. } = *request;
-    locations::check_replacement(state, request, old, new)?;
-    let served_in = |view: &StatusView| -> BTreeSet<String> {
-        view.volumes.iter().filter(|v| v.serving).map(|v| v.name.clone()).collect()
-    };
-    let mut view = status(ops).await;
-    let names = served_in(&view);
-    let here = state.volumes.values().filter(|v| v.replica(old).is_some());
-    let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| names.contains(&record.name));
-    let mut held = Vec::new();
-    let begun = tokio::time::Instant::now();
-    for records in served.chunks(batch::size(state)) {
-        let step = |record: &&VolumeRecord| {
-            let ops = Arc::clone(ops);
-            let state = Arc::clone(state);
-            let record = (*record).clone();
-            let request = request.clone();
-            async move {
-                if record.member(new).is_some_and(|member| ops.state().is_newest(member)) {
-                    return remove_from(&ops, &record, old).await;
-                }
-                let wish = locations::wish_of_replacement(&request, &record.name);
-                let leaves_pool =
-                    state.pools.location(record.id, old).is_some_and(|location| location.pool().is_some());
-                add_on(
-                    &ops,
-                    &state,
-                    &record,
-                    new,
-                    Placing { overwrite: false, as_file, wish, instead_of: None, leaves_pool },
-                )
-                .await
-            }
-        };
-        let jobs = records.iter().map(step).collect();
-        let mut steps = Vec::new();
-        for (step, &record) in batch::run(begun, jobs).await.into_iter().zip(records) {
-            match step {
-                // The other kinds of refusal concern a node or the cluster, and would hit every volume.
-                Err(
-                    refusal @ Refusal {
-                        kind: RefusalKind::InUse | RefusalKind::NoRoom | RefusalKind::Failed,
-                        ..
-                    },
-                ) => {
-                    held.push((record, refusal));
-                }
-                step => steps.push(step),
-            }
-        }
-        if !steps.is_empty() {
-            return batch::sum_up(steps);
-        }
-    }
-    // A failover may be under way.
-    let give_up = Instant::now() + SERVICE_TIMEOUT;
-    while !unserved.is_empty() && Instant::now() < give_up {
-        tokio::time::sleep(RETRY_INTERVAL).await;
-        view = status(ops).await;
-        let now = ops.state();
-        let names = served_in(&view);
-        let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| names.contains(&now.name));
-        if let Some(record) = unserved.iter().find(|record| is_over(record)) {
-            return Ok(Some(changing(&ops.cluster, record)));
-        }
-    }
-    for record in unserved {
-        let name = &record.name;
-        let old_name = state.node_label(old);
-        let note = view.volumes.iter().find(|v| v.name == *name).and_then(|v| v.note.as_ref());
-        let mut text = format!("volume {name} cannot leave {old_name} while no node serves it");
-        text.extend(note.map(|note| format!(": {note}")));
-        if lost && successor(state, record, old).is_none() {
-            text += &format!(". {}", after_loss(state, record, old));
-        }
-        held.push((record, Refusal::failed(text)));
-    }
-    none_held_up(held).map(|()| None)
-}
-
 /// Submits the change of a step. True if another change of the volume has come first, such as a replica that has become
 /// a member; the caller then chooses its step again.
 pub(crate) async fn is_overtaken(cluster: &Cluster, op: ClusterOp) -> Result<bool, Refusal> {
@@ -231,39 +127,6 @@ pub(crate) async fn is_overtaken(cluster: &Cluster, op: ClusterOp) -> Result<boo
 /// The result of a step that did nothing, because the volume has changed since the step was chosen.
 fn changing(cluster: &Cluster, record: &VolumeRecord) -> Done {
     done(cluster, record.id, format!("volume {} is changing", record.name))
-}
-
-/// Fails if any volume is held up, with the first volume's refusal and the names of the others.
-pub(crate) fn none_held_up<'a>(
-    held: impl IntoIterator<Item = (&'a VolumeRecord, Refusal)>,
-) -> Result<(), Refusal> {
-    let mut held: Vec<_> = held.into_iter().collect();
-    held.sort_by_key(|(record, _)| record.name.as_str());
-    let others: Vec<&str> = held.iter().skip(1).map(|(record, _)| record.name.as_str()).collect();
-    match held.into_iter().next() {
-        None => Ok(()),
-        Some((_, refusal)) if others.is_empty() => Err(refusal),
-        Some((_, refusal)) => {
-            Err(refusal.reworded(|why| format!("{why}. Also held up: {}", others.join(", "))))
-        }
-    }
-}
-
-/// What to do with a volume whose last good copy was on a node that is lost.
-fn after_loss(state: &ClusterState, record: &VolumeRecord, lost: NodeId) -> String {
-    // No write is acknowledged without a member, so one that has restarted has the newest of the other copies.
-    let restarted = record.in_sync.iter().find(|member| member.node != lost);
-    let other = restarted.map_or_else(|| "another node".into(), |member| state.node_label(member.node));
-    let name = &record.name;
-    let lost = state.node_label(lost);
-    if record.replicas.len() == 1 {
-        return format!(
-            "If {lost} is gone for good, so is the volume: `blkrepl volume delete {name} --lost`"
-        );
-    }
-    format!(
-        "If {lost} is gone for good, `blkrepl promote {name} --force` on {other} continues with that node's copy"
-    )
 }
 
 /// How far a replica is with its resync, or what is in its way.
@@ -300,9 +163,10 @@ pub(crate) async fn examine(
 ) -> Result<(Option<Location>, Option<String>), Refusal> {
     let name = &record.name;
     let on_name = state.node_label(on);
-    let Placing { overwrite, as_file, wish, leaves_pool, .. } = placing;
+    let Placing { overwrite, as_file, named, leaves_pool, .. } = placing;
     let location =
-        if as_file && !wish.is_named() { None } else { wish.location(state, on, Some(record.id))? };
+        if as_file && !named.is_named() { None } else { named.location(state, on, Some(record.id))? };
+    state.check_open(on, location.as_ref().and_then(Location::pool))?;
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
     let mut new = NewVolume {
@@ -318,13 +182,13 @@ pub(crate) async fn examine(
     };
     let call = calls::Examine { new: Box::new(new.clone()), overwrite };
     let findings = cluster.call(on, call, create::examine_timeout(&new)).await?;
-    create::settle_location(&mut new, state, on, wish, &findings)?;
+    create::settle_location(&mut new, state, on, named, &findings)?;
     match findings {
         Inspection { refusal: Some(refusal), .. } => Err(Refusal::failed(format!("{on_name}: {refusal}"))),
         Inspection { content: Some(content), .. } if !overwrite => {
             let location = match new.locations.get(&on) {
                 Some(Location::Disk(path)) => format!(" --disk {on_name}:{path}"),
-                _ => wish.pool.map_or_else(String::new, |pool| format!(" --pool {pool}")),
+                _ => named.pool.map_or_else(String::new, |pool| format!(" --pool {pool}")),
             };
             Err(RefusalKind::InUse.with(format!(
                 "{on_name}: {content}, and would be overwritten with volume {name}. Nothing was changed there. To \
@@ -346,11 +210,15 @@ pub(crate) async fn examine(
                 )));
             }
             if is_unnamed && !as_file && leaves_pool {
-                let or = if placing.instead_of.is_some() { "" } else { ", or add --as-file" };
+                let or = if placing.is_own_work { "" } else { ", or add --as-file" };
                 return Err(Refusal::failed(format!(
                     "volume {name} is in a pool, but would be a file in the directory of {on_name}. Give that node a \
                      pool (`blkrepl pool add`){or}"
                 )));
+            }
+            if is_unnamed && !as_file {
+                locations::check_directory(state, on)
+                    .map_err(|why| why.reworded(|why| why + ", or add --as-file"))?;
             }
             let location = new.locations.remove(&on);
             if location.is_some() || is_unnamed {
@@ -370,7 +238,7 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Re
     let on = find_node(&state, on_name)?;
     let record = find_volume(&state, volume)?;
     if record.replica(on).is_some() {
-        check_removable(&state, record, on)?;
+        state.check_removable(record, on)?;
         removal::check_equal(ops, &[record], on_name, terms).await?;
         if terms.dry_run {
             return Ok(dry_run(&ops.cluster, record, plan(&ops.cluster, &state, record, on).await?));
@@ -386,7 +254,7 @@ pub(crate) async fn plan(
     record: &VolumeRecord,
     on: NodeId,
 ) -> Result<String, Refusal> {
-    let (primary, successor) = check_removable(state, record, on)?;
+    let (primary, successor) = state.check_removable(record, on)?;
     let left = record.replicas.iter().filter(|r| r.node != on).map(|r| state.node_label(r.node));
     let left = left.collect::<Vec<_>>().join(", ");
     let mut text = removal::describe(cluster, record).await;
@@ -417,7 +285,7 @@ pub(crate) async fn remove_from(
     if record.replica(on).is_none() {
         return Ok(done(&ops.cluster, id, format!("volume {name} has no replica on {on_name}")));
     }
-    let (primary, successor) = check_removable(state, record, on)?;
+    let (primary, successor) = state.check_removable(record, on)?;
     if primary.node == on {
         return Ok(hand_over(ops, record, primary, successor.node).await?.going());
     }
@@ -448,30 +316,6 @@ pub(crate) async fn remove_from(
     let text = format!("volume {name} has no replica on {on_name} any more{late}");
     ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaRemoved, text.clone()));
     Ok(done(&ops.cluster, id, text))
-}
-
-/// Fails if the volume cannot do without the replica on `on`, or is demoted. Returns the primary, and a member that
-/// stays.
-pub(crate) fn check_removable(
-    state: &ClusterState,
-    record: &VolumeRecord,
-    on: NodeId,
-) -> Result<(Member, Member), Refusal> {
-    let name = &record.name;
-    let on_name = state.node_label(on);
-    let successor = successor(state, record, on).ok_or_else(|| {
-        RefusalKind::NotInSync.with(format!(
-            "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
-             `blkrepl volume add-replica {name} --on NODE`. {}",
-            after_loss(state, record, on)
-        ))
-    })?;
-    let Some(primary) = record.primary else {
-        let text =
-            format!("volume {name} is demoted, and only a primary can remove a replica; promote it first");
-        return Err(Refusal::failed(text));
-    };
-    Ok((primary, successor))
 }
 
 /// Retries a request to a volume's primary, which may have only just taken over, or have another change in progress.
@@ -523,20 +367,6 @@ pub(crate) async fn hand_over(
     }
 }
 
-/// The members on nodes other than `than` that have not restarted, best first. Drained and leaving nodes come last.
-pub(crate) fn successors(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Vec<Member> {
-    let mut others: Vec<Member> =
-        record.in_sync.iter().filter(|m| m.node != than && state.is_newest(**m)).copied().collect();
-    others.sort_by_key(|m| {
-        (!state.does_full_part(m.node), record.primary != Some(*m), state.successor_rank(record, m.node))
-    });
-    others
-}
-
-fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Option<Member> {
-    successors(state, record, than).first().copied()
-}
-
 /// Recreates the replica on this node.
 pub(crate) async fn recreate(ops: &Arc<Operations>, request: &VolumeRecreate) -> Result<Done, Refusal> {
     let VolumeRecreate { volume: ref name, discard_data: discard, compare, discard_differing } = *request;
@@ -576,7 +406,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     ops.cluster.judge(op.clone())?;
     if let Some(primary) = record.primary {
         let primary_name = state.node_label(primary.node);
-        let is_last = successor(&state, record, primary.node).is_none();
+        let is_last = state.successors(record, primary.node).is_empty();
         match ops.cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await {
             Ok(_) | Err(CallError::Refused(_) | CallError::Unknown(_)) if lost => {
                 let text = format!("{primary_name} answers, so volume {name} is not lost; leave --lost out");
@@ -634,21 +464,4 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     }
     ops.events.record(Some(name), NewEvent::new(EventKind::Deleted, text.clone()));
     Ok(Done { volume: Some(name.to_owned()), ..Done::of_cluster(text) })
-}
-
-#[cfg(test)]
-mod tests {
-    use blkrepl_membership::cluster::fixture::{VOLUME, cluster};
-
-    use super::*;
-
-    #[test]
-    fn the_advice_after_a_loss_names_a_member_that_has_restarted() {
-        let advice = |in_sync: &[u64]| {
-            let state = cluster(in_sync);
-            after_loss(&state, &state.volumes[&VOLUME], NodeId(1))
-        };
-        assert!(advice(&[1, 2]).contains("`blkrepl promote vol0 --force` on n2 continues"));
-        assert!(advice(&[1]).contains("`blkrepl promote vol0 --force` on another node continues"));
-    }
 }

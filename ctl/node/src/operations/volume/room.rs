@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{StorageKind, StorageView};
 use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::planner::reserve;
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
@@ -22,9 +23,6 @@ use crate::operations::Operations;
 
 /// How long a claim waits for its replica to appear in the cluster state.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
-/// This part of a disk stays free for the other volumes there, but at most [`SPARE_MAX`] bytes.
-const SPARE_PART: u64 = 20;
-const SPARE_MAX: u64 = 1 << 30;
 
 struct Claim {
     pool: Option<String>,
@@ -54,7 +52,7 @@ impl SumsClaims {
 }
 
 /// The bytes that the primary's replica takes, if they tell how much data it has. Those of a disk do not.
-pub(super) async fn taken_by_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<u64> {
+pub(crate) async fn taken_by_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<u64> {
     let own = cluster.report_on(volume.primary?.node, volume.id, CALL_TIMEOUT).await.ok()?;
     let place = own.place(volume.id)?;
     let is_whole = place.taken_bytes >= Some(volume.geometry.size()) && place.path.starts_with("/dev/");
@@ -63,7 +61,7 @@ pub(super) async fn taken_by_primary(cluster: &Cluster, volume: &VolumeRecord) -
 
 /// Fails if a pool of `pool_size` bytes would exceed its limit with the replicas that `node` has there, except that of
 /// `volume`, and `more` bytes.
-pub(super) fn check_booking(
+fn check_booking(
     state: &ClusterState,
     node: NodeId,
     (pool, pool_size): (&str, u64),
@@ -179,7 +177,7 @@ impl Handler<calls::ClaimRoom> for Operations {
         let claimed =
             others.fold(0, |sum: u64, (name, claim)| sum.saturating_add(to_come(name, claim.bytes)));
         let has_others = capacity.places.iter().any(|(_, place)| place.pool == pool);
-        let spare = if has_others { SPARE_MAX.min(room.size_bytes / SPARE_PART) } else { 0 };
+        let spare = if has_others { reserve(room.size_bytes) } else { 0 };
         let left = room.free_bytes.saturating_sub(claimed).saturating_sub(spare);
         if let Some(name) = &pool {
             let pending = claims.iter().filter(|(_, claim)| claim.pool == pool);

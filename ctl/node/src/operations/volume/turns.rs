@@ -18,7 +18,7 @@ use blkrepl_membership::cluster::calls::payload::{Granted, TurnWish};
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 
-use super::placement::{Measured, Promise};
+use super::placement::{Measured, Pending};
 use crate::operations::{Operations, pools};
 
 /// How many volumes the cluster creates at one time, which is fewer than it keeps reservations. Further requests wait.
@@ -35,7 +35,7 @@ struct Given {
     name: String,
     by: Member,
     until: Instant,
-    promised: Vec<Promise>,
+    volume: Pending,
 }
 
 /// The turns that this node has given out.
@@ -112,7 +112,7 @@ impl Handler<calls::AskTurn> for Operations {
                 has_same_pools && (*begun >= asked || is_busy && begun.elapsed() < MEASURE_INTERVAL)
             };
             if !last.as_ref().is_some_and(is_fresh) {
-                **last = Some((Instant::now(), Measured::now(self, |_| true).await));
+                **last = Some((Instant::now(), Measured::now(self).await));
             }
         }
         let view = self.cluster.control.leader_view();
@@ -131,14 +131,14 @@ impl Handler<calls::AskTurn> for Operations {
             return Ok(None);
         }
         let pending = given.iter().filter(|turn| state.volume_by_name(&turn.name).is_none());
-        let pending = Vec::from_iter(pending.flat_map(|turn| turn.promised.iter().copied()));
+        let pending = pending.map(|turn| &turn.volume);
         let replicas = match copies.zip(measured.as_ref().and_then(|last| last.as_ref())) {
-            Some((copies, (_, measured))) => measured.for_copies(&state, &wanted, copies.into(), &pending)?,
+            Some((copies, (_, measured))) => measured.for_copies(&state, &wanted, copies.into(), pending)?,
             None => wanted.replicas.clone(),
         };
         let nodes = replicas.iter().filter_map(|name| state.node_by_name(name));
-        let promised = nodes.map(|node| (node.id, wanted.size)).collect();
-        given.push(Given { ticket, name, by, until: Instant::now() + TURN_TIMEOUT, promised });
+        let volume = Pending::new(&wanted, nodes.map(|node| node.id).collect());
+        given.push(Given { ticket, name, by, until: Instant::now() + TURN_TIMEOUT, volume });
         Ok(Some(Granted { replicas, known: state.applied }))
     }
 }

@@ -109,6 +109,8 @@ finding_kinds! {
     ReplicaFailed = "replica_failed", Warn, Replica, Fact, HEALTH, "replica failed";
     FileDeleted = "file_deleted", Warn, Replica, Fact, SPECS, "file deleted";
     Degraded = "degraded", Warn, Replica, Fact, HEALTH, "degraded";
+    CopiesMissing = "copies_missing", Warn, Volume, Fact, JOBS, "copies missing";
+    JobStuck = "job_stuck", Warn, Cluster, Fact, JOBS, "job stuck";
     CopiesDiffer = "copies_differ", Warn, Volume, Fact, HEALTH, "copies differ";
     DiskRots = "disk_rots", Warn, Replica, Risk, CHECKSUMS, "disk returns wrong data";
     ChecksumsMissing = "checksums_missing", Warn, Volume, Risk, CHECKSUMS, "checksums missing";
@@ -156,6 +158,7 @@ finding_kinds! {
     SlowStore = "slow_store", Warn, Node, Risk, HEALTH, "slow cluster state";
     NoSentry = "no_sentry", Warn, Node, Fact, MANY_VOLUMES, "no sentry";
     Demoted = "demoted", Busy, Volume, Fact, HEALTH, "demoted";
+    JobRuns = "job_runs", Busy, Cluster, Fact, JOBS, "job runs";
     Relocating = "relocating", Busy, Volume, Fact, FLEET, "replica moves";
     MirrorPaused = "mirror_paused", Busy, Mirror, Fact, MIRRORS, "mirror paused";
     Drained = "drained", Busy, Node, Fact, HEALTH, "drained";

@@ -4,8 +4,8 @@ use std::fs;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::status::{Status, items};
-use serde_json::Value;
+use blkrepl_tests::status::{self, Status, items};
+use serde_json::{Value, json};
 
 use crate::faults::locked;
 use crate::faults::operator::{Operator, Order};
@@ -54,10 +54,21 @@ pub(super) fn rebalance(operator: &mut Operator<'_>) -> Result<()> {
         anyhow::Ok(status.volume(SHARED)?.replicas.len())
     };
     let before = copies()?;
+    cancel_a_job(operator, name)?;
     for line in [format!("node empty {name}"), format!("node undrain {name}"), "rebalance".into()] {
         operator.must(Near, &line)?;
     }
     world.wait("as many copies as before", || (copies()? == before).then_some(()).context("they differ"))
+}
+
+/// Begins to empty a node, and cancels the job unless it has ended already.
+fn cancel_a_job(operator: &mut Operator<'_>, name: &str) -> Result<()> {
+    let machine = operator.any(Near);
+    let request = json!({"op": "node_empty", "node": name});
+    let reply = status::ask::<Value>(&machine.admin(), &request).unwrap_or_default();
+    operator.world.story.tell(&format!("  {request} on {}: {reply}", machine.name));
+    let id = reply["job"]["id"].as_u64().unwrap_or_default();
+    operator.type_on(machine, &format!("job cancel {id}")).map(drop)
 }
 
 /// Two nodes share a zone, which is lost as soon as health allows that.

@@ -4,31 +4,30 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use blkrepl_core::types::{NodeId, VolumeId};
 
-use super::Layout;
+use super::layout::Layout;
 
-/// For each node, the volumes whose primary may leave it, each with the nodes that may take it.
-type Movable = BTreeMap<NodeId, BTreeMap<VolumeId, Vec<NodeId>>>;
+/// For each node and each other node, the volumes whose primary may move from the one to the other.
+type Movable = BTreeMap<NodeId, BTreeMap<NodeId, BTreeSet<VolumeId>>>;
 
 /// The volumes that get another primary, with its node. Afterwards no chain of moves can make two nodes more equal.
-#[must_use]
-pub fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
+pub(super) fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
     let state = layout.state;
     let of_services = layout.state.volumes_of_services();
     let mut counts = BTreeMap::<NodeId, usize>::new();
     let mut movable = Movable::new();
+    let choices = |volume| layout.nodes_of(volume).filter(|node| state.does_full_part(*node));
+    let offer = |movable: &mut Movable, volume, from| {
+        for to in choices(volume).filter(|to| *to != from) {
+            movable.entry(from).or_default().entry(to).or_default().insert(volume);
+        }
+    };
     for volume in state.volumes.values() {
-        let nodes = Vec::from_iter(layout.nodes_of(volume.id));
-        let Some(primary) = volume.primary.map(|primary| primary.node) else { continue };
-        let successor = || nodes.iter().copied().min_by_key(|node| state.successor_rank(volume, *node));
-        let Some(primary) = Some(primary).filter(|node| nodes.contains(node)).or_else(successor) else {
-            continue;
-        };
+        let Some(&primary) = layout.primaries.get(&volume.id) else { continue };
         *counts.entry(primary).or_default() += 1;
         // A client on the primary's machine may know no other address.
         let is_bound = of_services.contains(&volume.id) || state.node_of_writer(volume) == Some(primary);
-        if state.is_settled(volume) && !is_bound && !volume.follows_writer {
-            let others = nodes.into_iter().filter(|node| state.does_full_part(*node));
-            movable.entry(primary).or_default().insert(volume.id, others.collect());
+        if !layout.spared.contains(&volume.id) && !is_bound && !volume.follows_writer {
+            offer(&mut movable, volume.id, primary);
         }
     }
     let mut moved = BTreeMap::new();
@@ -39,14 +38,16 @@ pub fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
         let chain = chain_from(most, &movable, |node| counts.get(&node).unwrap_or(&0) + 1 < counts[&most]);
         finished.extend(chain.is_empty().then_some(most));
         for (volume, from, to) in chain {
-            let choices = movable.entry(from).or_default().remove(&volume).unwrap_or_default();
-            movable.entry(to).or_default().insert(volume, choices);
+            for other in choices(volume) {
+                movable.entry(from).or_default().entry(other).or_default().remove(&volume);
+            }
+            offer(&mut movable, volume, to);
             *counts.entry(from).or_default() -= 1;
             *counts.entry(to).or_default() += 1;
             moved.insert(volume, to);
         }
     }
-    moved.retain(|volume, to| state.volumes[volume].primary.is_some_and(|primary| primary.node != *to));
+    moved.retain(|volume, to| layout.primaries.get(volume) != Some(to));
     moved.into_iter().collect()
 }
 
@@ -64,13 +65,12 @@ fn chain_from(
                 .copied()
                 .collect();
         }
-        for (volume, choices) in movable.get(&from).into_iter().flatten() {
-            for to in choices.iter().copied().filter(|to| *to != start) {
-                reached.entry(to).or_insert_with(|| {
-                    queue.push_back(to);
-                    (*volume, from, to)
-                });
-            }
+        for (&to, volumes) in movable.get(&from).into_iter().flatten().filter(|(to, _)| **to != start) {
+            let Some(&volume) = volumes.first() else { continue };
+            reached.entry(to).or_insert_with(|| {
+                queue.push_back(to);
+                (volume, from, to)
+            });
         }
     }
     Vec::new()

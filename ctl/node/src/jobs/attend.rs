@@ -1,0 +1,249 @@
+//! Begins the job of a command, and tells the command how far its job is.
+//!
+//! A command repeats its request until the reply lacks `again`, as in every release. The job does not depend on that.
+//! But once a command has reported an obstacle, its job ends, because its operator does not expect it to go on.
+//!
+//! Below the feature level of jobs, nothing is recorded: each request has a planner of its own take the next steps.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use blkrepl_api::jobs::JobProgress;
+use blkrepl_api::services::ServiceView;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::jobs::{Awaited, End, Job, JobOp, Order, Progress, Task};
+use blkrepl_cluster::planner::{Decision, Planner, Step};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_host::sync::lock;
+use blkrepl_membership::events::wall_seconds;
+use tokio::time::timeout;
+
+use super::JobRunner;
+use crate::operations::outcome::done;
+use crate::operations::status::partial_status;
+use crate::operations::volume::replicas::how_far;
+
+/// How long a request waits for news of its job.
+const NEWS_TIMEOUT: Duration = Duration::from_millis(500);
+/// A command that has not asked for so long has ended.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request that comes later than this after the last one is a new command, if the job was cancelled meanwhile.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    static USER: String;
+}
+
+/// Runs a request of a user or client, whose name the job of that request records.
+pub(crate) async fn ordered_by<T>(user: String, work: impl Future<Output = T>) -> T {
+    USER.scope(user, work).await
+}
+
+/// The user or client of the present request.
+pub(super) fn user() -> String {
+    USER.try_with(Clone::clone).unwrap_or_default()
+}
+
+/// What a command has to do with its job.
+enum Attendance {
+    /// It watches the recorded job with this id.
+    Watches(u64),
+    /// It takes the steps itself.
+    Works(Box<Planner>, Progress),
+}
+
+/// The commands that ask this node, by their words, each with the time of its last reply.
+#[derive(Default)]
+pub(super) struct Commands(Mutex<BTreeMap<String, (Instant, Attendance)>>);
+
+impl Commands {
+    fn get_watched(&self, command: &str) -> Option<(Duration, u64)> {
+        match lock(&self.0).get(command)? {
+            (at, Attendance::Watches(id)) if at.elapsed() < COMMAND_TIMEOUT => Some((at.elapsed(), *id)),
+            _ => None,
+        }
+    }
+
+    fn put(&self, command: &str, attendance: Attendance) {
+        let mut all = lock(&self.0);
+        all.retain(|_, (at, _)| at.elapsed() < COMMAND_TIMEOUT);
+        all.insert(command.into(), (Instant::now(), attendance));
+    }
+
+    fn take(&self, command: &str) -> Option<Attendance> {
+        lock(&self.0).remove(command).filter(|(at, _)| at.elapsed() < COMMAND_TIMEOUT).map(|(_, it)| it)
+    }
+}
+
+/// How far a command is.
+pub(super) enum Stage {
+    /// It has to ask again.
+    Going(Done),
+    /// Its job is done.
+    Finished,
+}
+
+impl JobRunner {
+    /// Goes on with a command whose job is on record. `None` if the command has to begin one.
+    pub(super) async fn resume(&self, command: &str) -> Result<Option<Stage>, Refusal> {
+        let state = self.cluster.state();
+        let watched =
+            self.commands.get_watched(command).and_then(|(age, id)| Some((age, state.jobs.get(id)?)));
+        let own = watched.filter(|(age, job)| match &job.end {
+            None => true,
+            // Anything else that is done may have been undone since, and costs little to look at again.
+            Some(End::Done) => matches!(job.order.task, Task::Remove(_)),
+            Some(_) => *age < REPEAT_TIMEOUT,
+        });
+        // A command that is typed again gets a new job, if the old one is held up. Its obstacle may be gone.
+        let other = || {
+            state.jobs.running().find(|job| job.order.command == command && job.progress.obstacle.is_none())
+        };
+        match own.map(|(_, job)| job).or_else(other) {
+            Some(job) => self.attend(command, job.id).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Begins the job of a command.
+    pub(super) async fn begin(self: &Arc<Self>, command: &str, task: Task) -> Result<Stage, Refusal> {
+        if self.cluster.state().level < Level::JOBS {
+            return self.work(command, task).await;
+        }
+        let order = Order { task, command: command.into(), by: user(), time: wall_seconds() };
+        self.cluster.submit(ClusterOp::Job(JobOp::Begin(Box::new(order)))).await?;
+        let state = self.cluster.state();
+        let job = state.jobs.all.iter().rfind(|job| job.order.command == command);
+        let job =
+            job.ok_or_else(|| RefusalKind::Overtaken.with("its job has ended already; repeat the command"))?;
+        // At once, so that Ctrl-C can cancel it.
+        self.commands.put(command, Attendance::Watches(job.id));
+        let text = format!("job {} has begun; it goes on if this command is lost", job.id);
+        Ok(Stage::Going(Done { job: Some(JobProgress::of(job)), ..Done::of_cluster(text).going() }))
+    }
+
+    /// The command of a job will not ask again.
+    pub(super) fn forget(&self, job: &Job) {
+        self.commands.take(&job.order.command);
+    }
+
+    /// Waits a moment for a change of a job, and returns its record.
+    pub(super) async fn news(&self, id: u64) -> Result<Job, Refusal> {
+        let mut states = self.cluster.control.cluster_state();
+        let before = states.borrow().jobs.get(id).cloned();
+        let is_news = |state: &Arc<ClusterState>| {
+            state.jobs.get(id).is_none_or(|job| job.end.is_some() || Some(job) != before.as_ref())
+        };
+        let _in_time = timeout(NEWS_TIMEOUT, states.wait_for(is_news)).await.is_ok();
+        let job = find(&self.cluster.state(), id)?.clone();
+        if job.end.is_none() {
+            let goes_on = |why| format!("{why}. Job {id} goes on when the cluster has a leader again");
+            self.cluster.check_current().await.map_err(|why| why.reworded(goes_on))?;
+        }
+        Ok(job)
+    }
+
+    async fn attend(&self, command: &str, id: u64) -> Result<Stage, Refusal> {
+        let job = self.news(id).await?;
+        if job.end.is_some() || job.progress.obstacle.is_some() {
+            self.forget(&job);
+        }
+        if let Some(end) = &job.end {
+            return outcome(id, end).map(|()| Stage::Finished);
+        }
+        if let Some(obstacle) = job.progress.obstacle {
+            self.cluster.submit(ClusterOp::Job(JobOp::End(id, End::Failed(obstacle.clone())))).await?;
+            return Err(obstacle);
+        }
+        let text = self.words(&job.progress, true).await;
+        self.commands.put(command, Attendance::Watches(id));
+        Ok(Stage::Going(Done { job: Some(JobProgress::of(&job)), ..Done::of_cluster(text).going() }))
+    }
+
+    /// What a job does, with the present figures of what it waits for. The sentence about a service may quote its
+    /// programs, so it needs `may_quote`.
+    pub(super) async fn words(&self, progress: &Progress, may_quote: bool) -> String {
+        let state = self.cluster.state();
+        match &progress.awaited {
+            Some(Awaited::Replica(volume, node)) => {
+                let status = partial_status(&self.ops, &[*volume]).await;
+                let node = state.node_label(*node);
+                let replica =
+                    status.volumes.iter().flat_map(|view| &view.replicas).find(|it| it.node == node);
+                progress.text.clone() + &replica.map(|replica| how_far(&status, replica)).unwrap_or_default()
+            }
+            Some(Awaited::Service(name)) if may_quote => {
+                let service = state.services.by_name.get(name);
+                service.map_or(progress.text.clone(), |service| {
+                    ServiceView::of(&state, name, service).sentence()
+                })
+            }
+            _ if progress.text.is_empty() => "waits for the leader".into(),
+            _ => progress.text.clone(),
+        }
+    }
+
+    /// One decision about a task that no job has on record, as if a job had it. Returns the state with that job, too.
+    async fn decide_alone(&self, planner: &mut Planner, task: &Task) -> (Arc<ClusterState>, Arc<Decision>) {
+        let state = Arc::new(self.cluster.state().with_job(task.clone()));
+        let needs = planner.needs(&state).unwrap_or_default();
+        let decision = self.decide(planner, &state, &needs).await;
+        (state, Arc::new(decision))
+    }
+
+    /// What the planner says of a task now: `true` if it is achieved. Fails for an obstacle that does not pass.
+    pub(super) async fn is_achieved(&self, task: &Task) -> Result<bool, Refusal> {
+        let (_, decision) = self.decide_alone(&mut Planner::for_one_job(), task).await;
+        match decision.reports.first() {
+            Some(JobOp::Report(_, progress)) => progress.obstacle.clone().map_or(Ok(false), Err),
+            other => Ok(matches!(other, Some(JobOp::End(..)))),
+        }
+    }
+
+    /// Takes the next steps of a task in a cluster that cannot record jobs.
+    async fn work(self: &Arc<Self>, command: &str, task: Task) -> Result<Stage, Refusal> {
+        self.cluster.check_current().await?;
+        let (mut planner, mut progress) = match self.commands.take(command) {
+            Some(Attendance::Works(planner, progress)) => (planner, progress),
+            _ => (Box::new(Planner::for_one_job()), Progress::default()),
+        };
+        let (state, decision) = self.decide_alone(&mut planner, &task).await;
+        match decision.reports.first() {
+            Some(JobOp::End(..)) => return Ok(Stage::Finished),
+            Some(JobOp::Report(_, reported)) => progress = (**reported).clone(),
+            _ => {}
+        }
+        if let Some(obstacle) = progress.obstacle {
+            return Err(obstacle);
+        }
+        self.act(&mut planner, &state, &decision).await;
+        if task.node().is_some_and(|node| !self.cluster.state().nodes.contains_key(&node)) {
+            return Ok(Stage::Finished);
+        }
+        let text = self.words(&progress, true).await;
+        self.commands.put(command, Attendance::Works(planner, progress));
+        // A reply that names another epoch than the last one has the caller ask again at once.
+        let going = match decision.steps.iter().find_map(Step::volume) {
+            Some(volume) => done(&self.cluster, volume, text),
+            None => Done::of_cluster(text),
+        };
+        Ok(Stage::Going(going.going()))
+    }
+}
+
+/// Fails unless a job has achieved its task.
+pub(super) fn outcome(id: u64, end: &End) -> Result<(), Refusal> {
+    match end {
+        End::Done => Ok(()),
+        End::Failed(why) => Err(why.clone()),
+        End::Cancelled(why) => Err(Refusal::failed(format!("job {id} was cancelled {why}"))),
+    }
+}
+
+/// The job with this id.
+pub(super) fn find(state: &ClusterState, id: u64) -> Result<&Job, Refusal> {
+    state.jobs.get(id).ok_or_else(|| {
+        RefusalKind::NotFound.with(format!("no job {id} is on record; see `blkrepl job list`"))
+    })
+}

@@ -1,0 +1,53 @@
+//! `job list`, `job watch` and `job cancel`.
+
+use blkrepl_api::jobs::{JobProgress, JobView};
+use blkrepl_api::request::JobCancel;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::jobs::{End, JobOp, Task};
+use blkrepl_cluster::{ClusterOp, ClusterState};
+
+use super::JobRunner;
+use super::attend::{find, outcome, user};
+
+pub(crate) fn list(state: &ClusterState) -> Vec<JobView> {
+    state.jobs.all.iter().map(|job| JobView::of(state, job)).collect()
+}
+
+/// Waits a moment for a job. A job that is held up goes on, because its command is not the one that watches.
+pub(crate) async fn watch(runner: &JobRunner, id: u64) -> Result<Done, Refusal> {
+    if runner.cluster.state().jobs.last_id < id {
+        runner.cluster.catch_up().await?;
+    }
+    let job = runner.news(id).await?;
+    let done = match &job.end {
+        Some(end) => outcome(id, end)
+            .map(|()| Done::of_cluster(format!("job {id}, `{}`, is done", job.order.command)))?,
+        None => Done::of_cluster(runner.words(&job.progress, false).await).going(),
+    };
+    Ok(Done { job: Some(JobProgress::of(&job)), ..done })
+}
+
+pub(crate) async fn cancel(runner: &JobRunner, request: &JobCancel) -> Result<Done, Refusal> {
+    let id = request.job;
+    let cluster = &runner.cluster;
+    if find(&cluster.state(), id)?.end.is_none() {
+        cluster.submit(ClusterOp::Job(JobOp::End(id, End::Cancelled(format!("by {}", user()))))).await?;
+    }
+    let state = cluster.state();
+    let job = find(&state, id)?;
+    if request.own {
+        runner.forget(job);
+    }
+    if !matches!(job.end, Some(End::Cancelled(_))) {
+        return Err(RefusalKind::NotFound.with(format!("job {id} has ended already; see `blkrepl job list`")));
+    }
+    let mut text = format!("job {id} is cancelled");
+    let moves = state.volumes.values().filter(|volume| volume.relocation.is_some()).count();
+    if moves > 0 && !matches!(job.order.task, Task::Drain(_)) {
+        text += &format!("; the moves of replicas that have begun ({moves}) end by themselves");
+    }
+    if let Some(node) = job.order.task.node().filter(|node| !state.does_full_part(*node)) {
+        text += &format!("; {0} serves nothing new until `blkrepl node undrain {0}`", state.node_label(node));
+    }
+    Ok(Done { job: Some(JobProgress::of(job)), ..Done::of_cluster(text) })
+}

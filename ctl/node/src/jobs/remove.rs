@@ -1,0 +1,155 @@
+//! `node remove` and `node replace`.
+
+use std::sync::Arc;
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::request::{NodeRemove, NodeReplace};
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::jobs::{Removal, Task};
+use blkrepl_cluster::{ClusterOp, ClusterState, Duty, VolumeRecord};
+use blkrepl_core::types::NodeId;
+use blkrepl_membership::cluster::lookup::find_node;
+use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
+use blkrepl_membership::events::NewEvent;
+
+use super::JobRunner;
+use super::attend::Stage;
+use crate::operations::node::join::meaning;
+use crate::operations::volume::removal::{self, RemovalOptions};
+use crate::operations::volume::{locations, replicas};
+
+fn flags(lost: bool, discard_differing: bool) -> String {
+    [lost.then_some(" --lost"), discard_differing.then_some(" --discard-differing")]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Removes a node, with its replicas, from the cluster.
+pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Result<Done, Refusal> {
+    let NodeRemove { node: ref name, lost, discard_differing, dry_run } = *request;
+    let command = format!("node remove {name}{}", flags(lost, discard_differing));
+    if !dry_run && let Some(stage) = runner.resume(&command).await? {
+        return Ok(answer(runner, stage, name, lost));
+    }
+    let state = runner.cluster.state();
+    let node = find_node(&state, name)?;
+    let removal = Removal { node, is_lost: lost, discards_differing: discard_differing, heir: None };
+    check_removal(runner, &state, &removal).await?;
+    // Check everything before the first change, so that a node that cannot leave because of one volume or service loses
+    // none of its replicas.
+    state.check_all_removable(node)?;
+    check_equal(runner, &state, &removal).await?;
+    let services = if lost { Vec::new() } else { state.services_to_move(node)? };
+    if dry_run {
+        let mut lines = Vec::new();
+        for record in volumes_on(&state, node) {
+            lines.push(replicas::plan(&runner.cluster, &state, record, node).await?);
+        }
+        lines.extend(services.iter().map(|service| format!("service {service} would move to another node")));
+        lines.push(format!("{name} would leave the cluster"));
+        return Ok(Done::of_cluster(lines.join("\n")));
+    }
+    Ok(answer(runner, runner.begin(&command, Task::Remove(removal)).await?, name, lost))
+}
+
+/// Replaces a node: its replicas are copied to the node `by`, and then the node is removed.
+pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> Result<Done, Refusal> {
+    let NodeReplace { node: ref old, ref by, lost, discard_differing, as_file, ref pool, ref disks } =
+        *request;
+    let mut command = format!("node replace {old} --by {by}{}", flags(lost, discard_differing));
+    command.extend(as_file.then_some(" --as-file"));
+    command.extend(pool.iter().map(|pool| format!(" --pool {pool}")));
+    command.extend(disks.iter().map(|disk| format!(" --disk {}", String::from(disk.clone()))));
+    if let Some(stage) = runner.resume(&command).await? {
+        return Ok(answer(runner, stage, old, lost));
+    }
+    let state = runner.cluster.state();
+    let new = state.node_by_name(by).ok_or_else(|| {
+        RefusalKind::NotFound.with(format!(
+            "no node is named {by}; let it join first: `blkrepl node add {by}` here, then `blkrepl join TOKEN \
+             --listen ADDRESS` there"
+        ))
+    })?;
+    let node = find_node(&state, old)?;
+    if node == new.id {
+        return Err(Refusal::invalid(format!("{old} cannot replace itself")));
+    }
+    let mut removal = Removal { node, is_lost: lost, discards_differing: discard_differing, heir: None };
+    check_removal(runner, &state, &removal).await?;
+    if new.incarnation.is_none() {
+        let text = format!("{by} has not run yet; start it (`systemctl enable --now blkrepl` there)");
+        return Err(RefusalKind::Unreachable.with(text));
+    }
+    check_equal(runner, &state, &removal).await?;
+    removal.heir = Some(locations::heir(&state, request, node, new.id)?);
+    Ok(answer(runner, runner.begin(&command, Task::Remove(removal)).await?, old, lost))
+}
+
+/// The volumes that have a replica on a node, sorted by name.
+fn volumes_on(state: &ClusterState, id: NodeId) -> Vec<&VolumeRecord> {
+    let mut here: Vec<_> = state.volumes.values().filter(|v| v.replica(id).is_some()).collect();
+    here.sort_by_key(|record| &record.name);
+    here
+}
+
+async fn check_equal(runner: &JobRunner, state: &ClusterState, removal: &Removal) -> Result<(), Refusal> {
+    let terms = RemovalOptions {
+        lost: removal.is_lost,
+        discard_differing: removal.discards_differing,
+        dry_run: false,
+    };
+    removal::check_equal(
+        &runner.ops,
+        &volumes_on(state, removal.node),
+        &state.node_label(removal.node),
+        terms,
+    )
+    .await
+}
+
+async fn check_removal(runner: &JobRunner, state: &ClusterState, removal: &Removal) -> Result<(), Refusal> {
+    let cluster = &runner.cluster;
+    let node = removal.node;
+    let name = state.node_label(node);
+    if state.nodes.len() == 1 {
+        let text = format!("{name} is the only node; to end the cluster, stop it and remove its files");
+        return Err(Refusal::invalid(text));
+    }
+    if node == cluster.config.id {
+        return Err(Refusal::invalid(format!(
+            "{name} cannot remove itself; run the command on another node"
+        )));
+    }
+    cluster.judge(ClusterOp::SetDuty { node, duty: Some(Duty::Leaving) })?;
+    cluster.check_quorum().await?;
+    state.check_presence(removal, cluster.probe(node, STATUS_CALL_TIMEOUT * 2).await.is_ok())
+}
+
+fn answer(runner: &JobRunner, stage: Stage, name: &str, lost: bool) -> Done {
+    if let Stage::Going(done) = stage {
+        return done;
+    }
+    let state = runner.cluster.state();
+    let text = format!("{name} is no longer part of the cluster");
+    runner.events.record(None, NewEvent::new(EventKind::NodeRemoved, text.clone()));
+    // A node that runs deletes its keys when it learns of its removal.
+    let warning = (lost && state.security.is_some()).then(|| {
+        "Unless it only voted, it has the key of the certificate authority; if its disk may be in the wrong hands, \
+         type `blkrepl secure --rotate`"
+            .into()
+    });
+    let sentences =
+        Vec::from_iter([Some(text), warning, single_copies(&state), meaning(&state)].into_iter().flatten());
+    Done::of_cluster(sentences.join(". "))
+}
+
+/// Names the volumes that have only one replica.
+fn single_copies(state: &ClusterState) -> Option<String> {
+    let single = state.volumes.values().filter(|v| v.replicas.len() == 1);
+    let mut names: Vec<&str> = single.map(|v| v.name.as_str()).collect();
+    names.sort_unstable();
+    let text =
+        format!("There is only one copy of {}; `blkrepl volume add-replica` makes another", names.join(", "));
+    (!names.is_empty()).then_some(text)
+}

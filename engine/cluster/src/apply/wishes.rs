@@ -1,0 +1,95 @@
+//! Keeps the wish of a volume in step with what operators do to its replicas.
+//!
+//! Outside a replacement, the cluster by itself only adds a missing copy, and removes a surplus one that is lost. So
+//! any other change is an operator's, and needs no command of its own. That also holds for the proposals of primaries.
+
+use blkrepl_core::types::{NodeId, VolumeId};
+
+use crate::state::wish::{Replacement, Wish};
+use crate::state::{ClusterState, VolumeRecord};
+
+/// Runs after each command that has changed a volume. `before` is the volume's record and replacement before it.
+pub(super) fn follow(
+    state: &mut ClusterState,
+    id: VolumeId,
+    before: Option<(&VolumeRecord, Option<Replacement>)>,
+) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let mut wish = state.wish(volume).into_owned();
+    if let Some((old, replacement)) = before {
+        follow_additions(state, &mut wish, old, volume);
+        for gone in old.nodes().filter(|node| volume.replica(*node).is_none()) {
+            follow_removal(state, &mut wish, volume, gone, replacement);
+        }
+    }
+    // A replica that an operator has added counts once it is in sync. If it stands in for a lost one, the number stays.
+    if state.replacement(volume).is_none() {
+        wish.copies = wish.copies.max(volume.in_sync.len());
+    }
+    set(state, id, wish);
+}
+
+fn set(state: &mut ClusterState, id: VolumeId, wish: Wish) {
+    if state.volumes.get(&id).is_some_and(|volume| volume.wish.as_ref() != Some(&wish))
+        && let Some(volume) = state.volumes.get_mut(&id)
+    {
+        volume.wish = Some(wish);
+    }
+}
+
+fn follow_additions(state: &ClusterState, wish: &mut Wish, old: &VolumeRecord, volume: &VolumeRecord) {
+    let by_the_cluster = state.replacement(volume).map(|replacement| replacement.to);
+    let was_complete = old.replicas.len() >= wish.copies;
+    for node in volume.nodes().filter(|node| old.replica(*node).is_none()) {
+        if was_complete && Some(node) != by_the_cluster {
+            wish.nodes.insert(node);
+        }
+    }
+}
+
+fn follow_removal(
+    state: &ClusterState,
+    wish: &mut Wish,
+    volume: &VolumeRecord,
+    gone: NodeId,
+    replacement: Option<Replacement>,
+) {
+    match replacement {
+        None => {
+            wish.copies = wish.copies.min(volume.replicas.len());
+            wish.nodes.remove(&gone);
+        }
+        Some(Replacement { from, to, is_rebuild: false }) if from == gone => {
+            if wish.nodes.remove(&from) {
+                wish.nodes.insert(to);
+            }
+        }
+        Some(_) => return,
+    }
+    if wish.nodes.len() > wish.copies {
+        wish.nodes.retain(|node| volume.replica(*node).is_some());
+    }
+    if wish.pool.is_some() && volume.nodes().all(|node| state.pool_of(volume, node) != wish.pool.as_deref()) {
+        wish.pool = state.shared_pool(volume).map(Into::into);
+    }
+}
+
+/// Runs after a node has left the cluster. The replicas that stand in for it take its place in the wishes.
+pub(super) fn follow_nodes(state: &mut ClusterState) {
+    let names_gone = |volume: &&VolumeRecord| {
+        volume.wish.iter().flat_map(|wish| &wish.nodes).any(|node| !state.nodes.contains_key(node))
+    };
+    let changed = state.volumes.values().filter(names_gone).map(|volume| {
+        (volume.id, Wish { nodes: state.wish_of_layout(volume).nodes, ..state.wish(volume).into_owned() })
+    });
+    for (id, wish) in Vec::from_iter(changed) {
+        set(state, id, wish);
+    }
+}
+
+/// Gives each volume the wish that its replicas meet.
+pub(super) fn begin(state: &mut ClusterState) {
+    for id in Vec::from_iter(state.volumes.keys().copied()) {
+        follow(state, id, None);
+    }
+}

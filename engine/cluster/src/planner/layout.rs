@@ -1,0 +1,330 @@
+//! Plans the moves of replicas. A replica weighs its volume's size, so that a plan does not change with each write.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use blkrepl_core::types::{NodeId, VolumeId};
+
+use super::facts::{Facts, Place};
+use super::ledger::{Ledger, Origin, Size, whole_size};
+use super::memory::Memory;
+use super::place::{Demand, PoolChoice, place};
+use crate::refusal::Refusal;
+use crate::state::{ClusterState, VolumeRecord};
+
+/// Two places are even if their shares differ by at most this part of the mean share.
+const TOLERANCE: f64 = 0.1;
+
+/// The move of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The node that loses its replica.
+    pub from: NodeId,
+    /// Where the new replica lies.
+    pub to: Place,
+    /// The size of the replica, when the move was planned.
+    pub size: Size,
+}
+
+/// A replica that no place can take.
+#[derive(Debug)]
+pub(super) struct Homeless {
+    pub(super) volume: VolumeId,
+    /// The pool that it needs.
+    pub(super) pool: Option<String>,
+    /// Why each data node without a replica cannot take it.
+    pub(super) unfit: Vec<Refusal>,
+}
+
+/// Where the replicas lie, after the replacements that are under way and the moves that are planned so far.
+#[derive(Debug)]
+pub(super) struct Layout<'a> {
+    pub(super) state: &'a ClusterState,
+    facts: &'a Facts,
+    memory: &'a Memory,
+    now: Duration,
+    ledger: Ledger<'a>,
+    /// The sizes of the places that may get replicas.
+    sizes: BTreeMap<Place, u64>,
+    /// The pool of each replica.
+    replicas: BTreeMap<VolumeId, BTreeMap<NodeId, Option<String>>>,
+    /// The replicas in each place, with their weights. A replica on a disk of its own lies in no place.
+    content: BTreeMap<Place, BTreeSet<(u64, VolumeId)>>,
+    /// The sum of those weights.
+    booked: BTreeMap<Place, u128>,
+    /// The node of each primary.
+    pub(super) primaries: BTreeMap<VolumeId, NodeId>,
+    /// The volumes that the plan leaves alone.
+    pub(super) spared: BTreeSet<VolumeId>,
+    /// The plan. A move may rely on an earlier move of its volume.
+    pub(super) moves: Vec<Move>,
+}
+
+impl<'a> Layout<'a> {
+    pub(super) fn new(ledger: Ledger<'a>, facts: &'a Facts, memory: &'a Memory, now: Duration) -> Self {
+        let state = ledger.state;
+        let open = ledger.open_places().filter(|(.., size)| *size > 0);
+        let sizes = open.map(|(node, pool, size)| ((node, pool.map(String::from)), size)).collect();
+        let mut layout = Self {
+            state,
+            facts,
+            memory,
+            now,
+            ledger,
+            sizes,
+            replicas: BTreeMap::new(),
+            content: BTreeMap::new(),
+            booked: BTreeMap::new(),
+            primaries: BTreeMap::new(),
+            spared: BTreeSet::new(),
+            moves: Vec::new(),
+        };
+        for volume in state.volumes.values() {
+            let leaving = state.replacement(volume).map(|replacement| replacement.from);
+            for node in volume.nodes().filter(|node| Some(*node) != leaving) {
+                let pool = state.pool_of(volume, node).map(String::from);
+                if has_own_disk(state, facts, volume, node) {
+                    layout.replicas.entry(volume.id).or_default().insert(node, None);
+                } else {
+                    layout.put(volume, (node, pool));
+                }
+            }
+            if let Some(primary) = volume.primary {
+                layout.primaries.insert(volume.id, primary.node);
+                layout.pass_role_on(volume);
+            }
+        }
+        layout
+    }
+
+    pub(super) fn nodes_of(&self, volume: VolumeId) -> impl Iterator<Item = NodeId> {
+        self.replicas[&volume].keys().copied()
+    }
+
+    fn put(&mut self, volume: &VolumeRecord, place: Place) {
+        let weight = whole_size(volume);
+        self.replicas.entry(volume.id).or_default().insert(place.0, place.1.clone());
+        self.content.entry(place.clone()).or_default().insert((weight, volume.id));
+        *self.booked.entry(place).or_default() += u128::from(weight);
+    }
+
+    /// Gives the primary's role to its successor, if its replica is gone.
+    fn pass_role_on(&mut self, volume: &VolumeRecord) {
+        let state = self.state;
+        let has_left = |primary: &NodeId| !self.replicas[&volume.id].contains_key(primary);
+        if self.primaries.get(&volume.id).is_some_and(has_left) {
+            let merit = |node: &NodeId| (!state.does_full_part(*node), state.successor_rank(volume, *node));
+            let successor = self.nodes_of(volume.id).min_by_key(merit);
+            self.primaries.extend(successor.map(|node| (volume.id, node)));
+        }
+    }
+
+    fn plan(&mut self, volume: &VolumeRecord, from: NodeId, to: Place) {
+        let size = Size::of(volume, self.facts);
+        let left = (from, self.replicas.entry(volume.id).or_default().remove(&from).flatten());
+        if self.content.entry(left.clone()).or_default().remove(&(whole_size(volume), volume.id)) {
+            self.ledger.release(from, left.1.as_deref(), size);
+            *self.booked.entry(left).or_default() -= u128::from(whole_size(volume));
+        }
+        self.ledger.book(to.0, to.1.as_deref(), size);
+        self.put(volume, to.clone());
+        self.pass_role_on(volume);
+        self.moves.push(Move { volume: volume.id, from, to, size });
+    }
+
+    /// The share of a place that its replicas book.
+    fn share(&self, place: &Place) -> f64 {
+        *self.booked.get(place).unwrap_or(&0) as f64 / self.sizes[place] as f64
+    }
+
+    /// How many replicas are in the zone of `node`, apart from the one on `from`.
+    fn mates(&self, volume: VolumeId, from: NodeId, node: NodeId) -> usize {
+        self.state.zone_mates(node, self.nodes_of(volume).filter(|other| *other != from))
+    }
+
+    /// The best new place in the pools of this name, or why there is none.
+    fn best_place(
+        &self,
+        volume: &VolumeRecord,
+        from: NodeId,
+        pool: Option<&str>,
+    ) -> Result<Place, Vec<Refusal>> {
+        let demand = Demand {
+            count: 1,
+            size: Size::of(volume, self.facts),
+            origin: Origin::Cluster,
+            pool: pool.map_or(PoolChoice::Directory, PoolChoice::Named),
+            staying: self.nodes_of(volume.id).filter(|node| *node != from).collect(),
+            leaving: Some(from),
+            near: None,
+            failures: self.memory.failures(volume.id, self.now),
+        };
+        let mut choice = place(&self.ledger, &demand);
+        choice.places.pop().ok_or(choice.unfit)
+    }
+
+    /// Moves all replicas out of the places that `goes` selects, into the pools named `into`, or else into their like.
+    /// Returns the replicas that no place can take.
+    pub(super) fn empty(
+        &mut self,
+        goes: impl Fn(NodeId, Option<&str>) -> bool,
+        into: Option<&str>,
+    ) -> Vec<Homeless> {
+        let state = self.state;
+        let mut leaving = Vec::new();
+        for (id, replicas) in self.replicas.iter().filter(|(id, _)| !self.spared.contains(id)) {
+            let here = replicas.iter().filter(|(node, pool)| goes(**node, pool.as_deref()));
+            leaving.extend(here.map(|(node, pool)| (&state.volumes[id], *node, pool.clone())));
+        }
+        leaving.sort_by_key(|(volume, ..)| Reverse(whole_size(volume)));
+        let mut homeless = Vec::new();
+        for (volume, from, own) in leaving {
+            let pool = into.map(String::from).or(own);
+            match self.best_place(volume, from, pool.as_deref()) {
+                Ok(to) => self.plan(volume, from, to),
+                Err(unfit) => homeless.push(Homeless { volume: volume.id, pool, unfit }),
+            }
+        }
+        homeless
+    }
+
+    /// Spreads the replicas of each volume over the zones, and evens out the pools of each name. One move can make room
+    /// for another, so both are repeated until nothing moves.
+    pub(super) fn even_out(&mut self) {
+        let state = self.state;
+        let mut fixed = state.volumes_of_services();
+        fixed.extend(&self.spared);
+        loop {
+            let planned = self.moves.len();
+            for volume in state.volumes.values() {
+                self.spread(volume);
+            }
+            for pool in BTreeSet::from_iter(self.sizes.keys().map(|(_, pool)| pool.clone())) {
+                self.even_pool(&self.places_of(pool.as_deref()), &fixed);
+            }
+            if self.moves.len() == planned {
+                return;
+            }
+        }
+    }
+
+    fn places_of(&self, pool: Option<&str>) -> Vec<Place> {
+        self.sizes.keys().filter(|place| place.1.as_deref() == pool).cloned().collect()
+    }
+
+    fn spread(&mut self, volume: &VolumeRecord) {
+        if self.spared.contains(&volume.id) || self.state.zones.is_empty() {
+            return;
+        }
+        let mut places = Vec::from_iter(self.replicas[&volume.id].clone());
+        places.retain(|place| {
+            self.content.get(place).is_some_and(|all| all.contains(&(whole_size(volume), volume.id)))
+        });
+        let is_primary = |node| self.primaries.get(&volume.id) == Some(&node);
+        places.sort_by_key(|place| (Reverse(self.booked.get(place).copied()), is_primary(place.0)));
+        for (from, pool) in places {
+            let mates = self.mates(volume.id, from, from);
+            if mates > 0
+                && let Ok(to) = self.best_place(volume, from, pool.as_deref())
+                && self.mates(volume.id, from, to.0) < mates
+            {
+                self.plan(volume, from, to);
+            }
+        }
+    }
+
+    fn margin(&self, places: &[Place]) -> f64 {
+        let booked: u128 = places.iter().filter_map(|place| self.booked.get(place)).sum();
+        TOLERANCE * booked as f64 / places.iter().map(|place| self.sizes[place] as f64).sum::<f64>()
+    }
+
+    fn by_share<'p>(&self, places: &'p [Place]) -> Vec<(f64, &'p Place)> {
+        let mut by_share = Vec::from_iter(places.iter().map(|place| (self.share(place), place)));
+        by_share.sort_by(|one, other| one.0.total_cmp(&other.0));
+        by_share
+    }
+
+    fn even_pool(&mut self, places: &[Place], fixed: &BTreeSet<VolumeId>) {
+        let margin = self.margin(places);
+        // The pairs of places between which no replica can move.
+        let mut stuck = BTreeSet::new();
+        loop {
+            let by_share = self.by_share(places);
+            let mut pairs = by_share.iter().rev().flat_map(|(high, from)| {
+                by_share
+                    .iter()
+                    .take_while(move |(low, _)| high - low > margin)
+                    .map(move |(_, to)| (*from, *to))
+            });
+            let found = pairs.find_map(|(from, to)| {
+                let volume =
+                    (!stuck.contains(&(from.0, to.0))).then(|| self.evening_volume(from, to, fixed))?;
+                stuck.extend(volume.is_none().then_some((from.0, to.0)));
+                Some((volume?, from.0, to.clone()))
+            });
+            let Some((volume, from, to)) = found else { return };
+            self.plan(volume, from, to);
+        }
+    }
+
+    /// The volume whose move brings two places closest together. It never merely turns their difference around.
+    fn evening_volume(
+        &self,
+        from: &Place,
+        to: &Place,
+        fixed: &BTreeSet<VolumeId>,
+    ) -> Option<&'a VolumeRecord> {
+        let state = self.state;
+        let gap = self.share(from) - self.share(to);
+        let per_byte = 1.0 / self.sizes[from] as f64 + 1.0 / self.sizes[to] as f64;
+        let may_move = |id: &VolumeId| {
+            let volume = &state.volumes[id];
+            !self.replicas[id].contains_key(&to.0)
+                && !fixed.contains(id)
+                && self.mates(*id, from.0, to.0) <= self.mates(*id, from.0, from.0)
+                && self
+                    .ledger
+                    .check(to.0, to.1.as_deref(), Size::of(volume, self.facts), Origin::Cluster)
+                    .is_ok()
+                && state.node_of_writer(volume) != Some(from.0)
+                && self
+                    .memory
+                    .failures(*id, self.now)
+                    .get(&to.0)
+                    .is_none_or(|failures| failures.bar.is_none())
+        };
+        // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
+        let content = self.content.get(from)?;
+        let ideal = ((gap / per_byte) as u64, VolumeId(u128::MAX));
+        let is_light_enough =
+            |(weight, _): &&(u64, VolumeId)| *weight as f64 * per_byte < gap * (2.0 - TOLERANCE);
+        let lighter = content.range(..=ideal).rev().find(|(_, id)| may_move(id));
+        let heavier = content.range(ideal..).take_while(is_light_enough).find(|(_, id)| may_move(id));
+        let miss = |(weight, _): &&(u64, VolumeId)| weight.abs_diff(ideal.0);
+        lighter.into_iter().chain(heavier).min_by_key(miss).map(|(_, id)| &state.volumes[id])
+    }
+
+    /// The fullest and the emptiest place of each pool that is not even, each with its share.
+    pub(super) fn uneven(&self) -> Vec<[(Place, f64); 2]> {
+        let pools = BTreeSet::from_iter(self.sizes.keys().map(|(_, pool)| pool.as_deref()));
+        let extremes = |pool| {
+            let places = self.places_of(pool);
+            let by_share = self.by_share(&places);
+            let [(high, fullest), (low, emptiest)] = [*by_share.last()?, *by_share.first()?];
+            let is_uneven = high - low > self.margin(&places).max(TOLERANCE);
+            is_uneven.then(|| [(fullest.clone(), high), (emptiest.clone(), low)])
+        };
+        pools.into_iter().filter_map(extremes).collect()
+    }
+}
+
+/// True if a replica lies on a file or disk that an operator has provided. It moves only when its node is emptied.
+pub(super) fn has_own_disk(state: &ClusterState, facts: &Facts, volume: &VolumeRecord, node: NodeId) -> bool {
+    match state.pools.location(volume.id, node) {
+        Some(location) => location.pool().is_none(),
+        None => facts.volumes.get(&volume.id).is_some_and(|facts| facts.own_disks.contains(&node)),
+    }
+}

@@ -1,0 +1,193 @@
+//! What the planner remembers between two decisions. A new leader begins without it, and so restarts all times.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::types::{NodeId, VolumeId};
+
+use super::facts::{Condition, Facts};
+use super::place::Failures;
+use crate::refusal::Refusal;
+use crate::state::ClusterState;
+
+/// The first pause after a failure that may pass by itself. Each further failure doubles a pause.
+const SHORT_PAUSE: Duration = Duration::from_millis(250);
+/// The first pause after any other failure.
+const LONG_PAUSE: Duration = Duration::from_secs(4);
+/// The longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The first and the longest time for which a node gets no copy, after one has failed there.
+const BAR: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// A replica that has made no progress for so long counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A failure is forgotten when its pause has been over for so long.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// What has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    /// A step of this volume, wherever it would lead.
+    Volume(VolumeId),
+    /// The addition of this replica.
+    Replica(VolumeId, NodeId),
+    /// A copy to this node, which had begun.
+    Node(NodeId),
+    /// A step of this job that concerns no volume.
+    Job(u64),
+}
+
+/// Why something cannot be done now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacle {
+    /// The reason.
+    pub refusal: Refusal,
+    /// It may be gone within seconds, as in a failover.
+    pub may_pass: bool,
+}
+
+impl From<Refusal> for Obstacle {
+    fn from(refusal: Refusal) -> Self {
+        Self { may_pass: refusal.is_temporary(), refusal }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Setback {
+    obstacle: Obstacle,
+    count: u32,
+    /// The end of the pause.
+    until: Duration,
+}
+
+/// For how long a replica that is not in sync has made no progress.
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    /// The time that is the replica's fault.
+    length: Duration,
+    /// The time for which its volume has been without a primary that serves it.
+    unserved: Duration,
+    /// Its node was barred for it.
+    is_blamed: bool,
+    seen: Duration,
+    /// The best figures so far. A resync that begins again and again does not beat them.
+    most_done: u64,
+    least_lacking: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Memory {
+    stalls: BTreeMap<(VolumeId, NodeId), Stall>,
+    setbacks: BTreeMap<Subject, Setback>,
+}
+
+impl Memory {
+    /// Takes new facts in. Only the replicas in them keep their times.
+    pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
+        let before = std::mem::take(&mut self.stalls);
+        for (&id, volume) in &facts.volumes {
+            for (&node, condition) in volume.replicas.iter().filter(|(_, it)| **it != Condition::InSync) {
+                let new = Stall {
+                    length: Duration::ZERO,
+                    unserved: Duration::ZERO,
+                    is_blamed: false,
+                    seen: now,
+                    most_done: 0,
+                    least_lacking: u64::MAX,
+                };
+                let old = before.get(&(id, node)).copied().unwrap_or(new);
+                let passed = now.saturating_sub(old.seen);
+                let longer = old.length + passed;
+                let stall = match *condition {
+                    Condition::Away => Stall { length: longer, is_blamed: old.is_blamed, ..new },
+                    Condition::Failed(_) => Stall { length: longer, ..old },
+                    Condition::Behind { done, lacks } if volume.is_served => {
+                        let most_done = done.max(old.most_done);
+                        let least_lacking = lacks.unwrap_or(u64::MAX).min(old.least_lacking);
+                        let advances = (most_done, least_lacking) != (old.most_done, old.least_lacking);
+                        let length = if advances || mutated(Mutation::L3) { Duration::ZERO } else { longer };
+                        Stall { length, most_done, least_lacking, ..old }
+                    }
+                    // It is not the replica's fault.
+                    _ => old,
+                };
+                let unserved = if volume.is_served { Duration::ZERO } else { old.unserved + passed };
+                self.stalls.insert((id, node), Stall { seen: now, unserved, ..stall });
+            }
+        }
+        self.setbacks.retain(|subject, setback| {
+            let exists = match subject {
+                Subject::Volume(id) | Subject::Replica(id, _) => state.volumes.contains_key(id),
+                Subject::Node(node) => state.nodes.contains_key(node),
+                Subject::Job(id) => state.jobs.running().any(|job| job.id == *id),
+            };
+            exists && now < setback.until + FORGET_TIMEOUT
+        });
+    }
+
+    /// For how long a replica has made no progress; `None` if it is in sync, or nothing is known of it.
+    pub(super) fn stall(&self, volume: VolumeId, node: NodeId) -> Option<Duration> {
+        self.stalls.get(&(volume, node)).map(|stall| stall.length)
+    }
+
+    /// True if a replica has made no progress for a long time, whosever fault that is.
+    pub(super) fn is_stalled(&self, volume: VolumeId, node: NodeId) -> bool {
+        self.stalls
+            .get(&(volume, node))
+            .is_some_and(|stall| stall.length.max(stall.unserved) >= STALL_TIMEOUT)
+    }
+
+    /// Bars the node of a copy that has failed. Each copy counts once, however long its removal takes.
+    pub(super) fn blame(&mut self, volume: VolumeId, node: NodeId, obstacle: Obstacle, now: Duration) {
+        if let Some(stall) = self.stalls.get_mut(&(volume, node))
+            && !std::mem::replace(&mut stall.is_blamed, true)
+        {
+            self.fail(Subject::Node(node), obstacle, now);
+        }
+    }
+
+    /// Notes a failure. Failures during a pause count as one.
+    pub(super) fn fail(&mut self, subject: Subject, obstacle: Obstacle, now: Duration) {
+        if self.pause(subject, now).is_some() {
+            return;
+        }
+        let count = self.setbacks.get(&subject).map_or(0, |setback| setback.count);
+        let (first, longest) = match subject {
+            Subject::Node(_) => BAR,
+            _ if obstacle.may_pass => (SHORT_PAUSE, PAUSE_MAX),
+            _ => (LONG_PAUSE, PAUSE_MAX),
+        };
+        let until = now + first.saturating_mul(1 << count.min(16)).min(longest);
+        self.setbacks.insert(subject, Setback { obstacle, count: count.saturating_add(1), until });
+    }
+
+    pub(super) fn forgive(&mut self, subject: Subject) {
+        self.setbacks.remove(&subject);
+    }
+
+    /// Forgets all failures. An operator who begins a job may have mended their cause, and a dry run knows none [L7].
+    pub(super) fn forgive_all(&mut self) {
+        self.setbacks.clear();
+    }
+
+    /// The last failure, while the pause after it lasts.
+    pub(super) fn pause(&self, subject: Subject, now: Duration) -> Option<&Obstacle> {
+        self.setbacks.get(&subject).filter(|setback| now < setback.until).map(|setback| &setback.obstacle)
+    }
+
+    /// The failures of copies to each node that count for a volume.
+    pub(super) fn failures(&self, volume: VolumeId, now: Duration) -> BTreeMap<NodeId, Failures> {
+        let [first, last] = [NodeId(0), NodeId(u64::MAX)];
+        let own = self.setbacks.range(Subject::Replica(volume, first)..=Subject::Replica(volume, last));
+        let mut all = BTreeMap::<NodeId, Failures>::new();
+        for (subject, setback) in own.chain(self.setbacks.range(Subject::Node(first)..=Subject::Node(last))) {
+            let (Subject::Replica(_, node) | Subject::Node(node)) = subject else { continue };
+            let failures = all.entry(*node).or_default();
+            failures.count = failures.count.saturating_add(setback.count);
+            if now < setback.until {
+                failures.bar.get_or_insert_with(|| setback.obstacle.refusal.clone());
+            }
+        }
+        all
+    }
+}

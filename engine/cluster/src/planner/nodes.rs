@@ -1,0 +1,185 @@
+//! The jobs that take a node out of service: `node drain`, `node remove` and `node replace`.
+
+use blkrepl_core::types::NodeId;
+
+use super::memory::Subject;
+use super::round::{Round, Stand};
+use super::step::{Addition, Purpose, Step};
+use super::verdict::Verdict;
+use crate::command::ClusterOp;
+use crate::listing::listed;
+use crate::refusal::{Refusal, RefusalKind};
+use crate::state::jobs::{Heir, Removal};
+use crate::state::{ClusterState, Duty, VolumeRecord};
+
+impl ClusterState {
+    /// Fails if a node that is to be removed `answers` although it is declared lost, or is silent although it is not.
+    ///
+    /// # Errors
+    /// Says which flag to add or to leave out.
+    pub fn check_presence(&self, removal: &Removal, answers: bool) -> Result<(), Refusal> {
+        let name = self.node_label(removal.node);
+        match (answers, removal.is_lost) {
+            // It may have stopped, and its removal must still finish.
+            _ if self.duties.get(&removal.node) == Some(&Duty::Leaving) => Ok(()),
+            (true, true) => Err(Refusal::invalid(format!("{name} answers, so it is not lost; leave --lost out"))),
+            (false, false) => Err(RefusalKind::Unreachable.with(format!(
+                "{name} does not answer. Start it, so that it can hand its volumes over. If it is gone for good, add \
+                 --lost"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Round<'_> {
+    /// Moves the services of a drained node, and then its primaries.
+    pub(super) fn drain(&mut self, job: u64, node: NodeId) -> (usize, Verdict) {
+        let state = self.state;
+        let name = state.node_label(node);
+        let is_here = |volume: &&VolumeRecord| volume.primary.is_some_and(|primary| primary.node == node);
+        let here = Vec::from_iter(state.volumes.values().filter(is_here));
+        let left =
+            here.len() + state.services.runs_on(node).filter(|(_, it, _)| it.only_on.is_none()).count();
+        if let Some(verdict) = self.move_services(job, node) {
+            return (left, verdict);
+        }
+        let mut stands = Vec::new();
+        let mut stuck = Vec::new();
+        for volume in here {
+            // Never move to another drained node: the two would pass the volume back and forth.
+            let may_serve = |other: &NodeId| *other != node && state.does_full_part(*other);
+            // The replica of an idle volume counts as in sync for some seconds after its node has died.
+            let mut successors = state.successors(volume, node).into_iter().map(|member| member.node);
+            let successor = successors.find(|other| may_serve(other) && self.facts.answering.contains(other));
+            match (successor, volume.nodes().find(may_serve)) {
+                (Some(to), _) => {
+                    stands.push((volume, self.take(volume, Step::HandOver { volume: volume.id, to })))
+                }
+                (None, Some(other)) => {
+                    self.watched.insert(volume.id);
+                    stands.push((volume, Stand::Awaits(other)));
+                }
+                (None, None) => stuck.push(&volume.name),
+            }
+        }
+        let verdict = match self.sum_up(&stands) {
+            Some(Verdict::Awaits(text, awaited)) => {
+                let names = listed(&Vec::from_iter(stands.iter().map(|(volume, _)| &volume.name)));
+                Verdict::Awaits(
+                    format!("{name} still serves {names}: no other replica is in sync yet; {text}"),
+                    awaited,
+                )
+            }
+            Some(verdict) => verdict,
+            None if stuck.is_empty() => Verdict::Done,
+            None => {
+                let text = format!(
+                    "no other node can serve {}, so {name} still does. All other volumes have moved. Add a replica \
+                     (`blkrepl volume add-replica`) or undrain another node, and repeat the command",
+                    listed(&stuck)
+                );
+                Verdict::Held(Refusal::failed(text).into())
+            }
+        };
+        (left, verdict)
+    }
+
+    /// Takes a node's replicas away, and then the node.
+    pub(super) fn remove_node(&mut self, job: u64, removal: &Removal) -> (usize, Verdict) {
+        let state = self.state;
+        let node = removal.node;
+        let here = Vec::from_iter(state.volumes.values().filter(|volume| volume.replica(node).is_some()));
+        let left = here.len() + 1;
+        let mut checked = state.check_presence(removal, self.facts.answering.contains(&node));
+        if removal.heir.is_none() {
+            // A node that has to stay for one volume loses none of its replicas.
+            checked = checked.and_then(|()| state.check_all_removable(node));
+        }
+        if let Err(refusal) = checked {
+            return (left, Verdict::Held(refusal.into()));
+        }
+        let mut slots = self.free_slots();
+        let mut stands = Vec::new();
+        for volume in here {
+            let stand = match &removal.heir {
+                Some(heir) => self.pass_on(volume, removal, heir, &mut slots),
+                None => Some(self.remove(volume, node, removal.is_lost || removal.discards_differing)),
+            };
+            stands.extend(stand.map(|stand| (volume, stand)));
+        }
+        let verdict = match self.sum_up(&stands) {
+            Some(Verdict::Held(_)) | None if stands.len() + 1 < left => {
+                Verdict::Awaits("waits for the copies of other volumes".into(), None)
+            }
+            Some(verdict) => verdict,
+            None => self.leave(job, removal),
+        };
+        (left, verdict)
+    }
+
+    /// The next step of giving a replica to the heir; `None` while too many others are on their way.
+    fn pass_on(
+        &mut self,
+        volume: &VolumeRecord,
+        removal: &Removal,
+        heir: &Heir,
+        slots: &mut usize,
+    ) -> Option<Stand> {
+        if let Some(stand) = self.stands.get(&volume.id) {
+            return Some(stand.clone());
+        }
+        if volume.member(heir.node).is_some_and(|member| self.state.is_newest(member)) {
+            return Some(self.remove(volume, removal.node, removal.is_lost || removal.discards_differing));
+        }
+        if volume.replica(heir.node).is_some() {
+            self.watched.insert(volume.id);
+            return Some(self.await_named(volume, heir.node));
+        }
+        let refused = self.memory.pause(Subject::Replica(volume.id, heir.node), self.now).cloned();
+        if let Some(obstacle) = refused.or_else(|| self.pause_of(volume)) {
+            return Some(Stand::Held(obstacle));
+        }
+        *slots = slots.checked_sub(1)?;
+        let new = Addition {
+            volume: volume.id,
+            node: heir.node,
+            pool: heir.pool.clone(),
+            disk: heir.disks.iter().find(|(id, _)| *id == volume.id).map(|(_, path)| path.clone()),
+            as_file: heir.as_file,
+            purpose: Purpose::Inherit(removal.node),
+        };
+        Some(self.take(volume, Step::Add(new)))
+    }
+
+    /// The last steps for a node without replicas: its services move away, another node takes over its vote, and then
+    /// the cluster forgets the node.
+    fn leave(&mut self, job: u64, removal: &Removal) -> Verdict {
+        let state = self.state;
+        let node = removal.node;
+        let name = state.node_label(node);
+        if let Some(verdict) =
+            removal.heir.as_ref().and_then(|heir| self.pass_services_on(job, node, heir.node))
+        {
+            return verdict;
+        }
+        if state.duties.get(&node) != Some(&Duty::Leaving) {
+            let op = ClusterOp::SetDuty { node, duty: Some(Duty::Leaving) };
+            return self.commit(job, op, format!("{name} is being taken out"));
+        }
+        if let Some(verdict) = self.move_services(job, node) {
+            return verdict;
+        }
+        if self.facts.voters.contains(&node) {
+            let mut text =
+                format!("{name} hands its vote over, as soon as the new voters answer and hold the Raft log");
+            let silent = state
+                .nodes
+                .values()
+                .filter(|other| other.id != node && !self.facts.answering.contains(&other.id));
+            text.extend(silent.map(|other| format!("; {} does not answer", other.name)));
+            return Verdict::Awaits(text, None);
+        }
+        self.commit(job, ClusterOp::RemoveNode { node }, format!("{name} leaves the cluster"))
+    }
+}

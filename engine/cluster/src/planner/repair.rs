@@ -1,0 +1,346 @@
+//! Brings each volume to its wish: adds missing copies, rebuilds lost ones, and ends each replacement of a replica.
+//!
+//! A replacement always adds the new replica first. Whichever replica goes afterwards, the copies in sync do not fall
+//! below the wish [L1].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::types::NodeId;
+
+use super::facts::Condition;
+use super::layout::has_own_disk;
+use super::ledger::{Origin, Size};
+use super::memory::{Obstacle, Subject};
+use super::outlook::reasons;
+use super::place::{Demand, PoolChoice, place};
+use super::round::{Round, Stand};
+use super::step::{Addition, Purpose, Step, Wait};
+use crate::level::Level;
+use crate::refusal::Refusal;
+use crate::state::jobs::{Removal, Task};
+use crate::state::wish::Replacement;
+use crate::state::{ClusterState, NodeKind, VolumeRecord};
+
+/// A new replica that has failed for so long is given up.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A new replica gets at least so long for its first progress, because its node has to make it.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Without `--restore-after`, a new replica that makes no progress is given up after this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Finds the volumes that differ from their wishes in a way that the cluster mends by itself.
+pub(super) struct Inspector<'a> {
+    state: &'a ClusterState,
+    /// The data nodes in each zone that may get replicas. Empty while a data node has no zone, because an operator may
+    /// be in the middle of naming them.
+    zones: BTreeMap<&'a str, usize>,
+}
+
+impl<'a> Inspector<'a> {
+    pub(super) fn new(state: &'a ClusterState) -> Self {
+        let data = || state.nodes.values().filter(|node| node.kind == NodeKind::Data).map(|node| node.id);
+        let mut zones = BTreeMap::new();
+        if data().all(|node| state.zones.contains_key(&node)) {
+            for node in data().filter(|node| state.does_full_part(*node)) {
+                *zones.entry(state.zone_of(node)).or_default() += 1;
+            }
+        }
+        Self { state, zones }
+    }
+
+    pub(super) fn differs(&self, volume: &VolumeRecord) -> bool {
+        let state = self.state;
+        volume.relocation.is_some()
+            || volume.wish.as_ref().is_some_and(|wish| volume.replicas.len() < wish.copies)
+            || state.pools.rebuilds.get(&volume.id).is_some_and(|rebuild| {
+                rebuild.under_way.is_some() || volume.in_sync.len() < volume.replicas.len()
+            })
+            || self.crowded(volume).next().is_some()
+    }
+
+    /// The secondaries whose nodes the cluster has chosen, and that another zone would protect better.
+    fn crowded<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
+        let state = self.state;
+        volume.nodes().filter(move |&node| {
+            if self.zones.len() < 2 || volume.wish.as_ref().is_none_or(|wish| wish.nodes.contains(&node)) {
+                return false;
+            }
+            let mates = state.zone_mates(node, volume.nodes()) - 1;
+            let has_fewer = |(zone, nodes): (&&str, &usize)| {
+                let there = || volume.nodes().filter(|other| state.zone_of(*other) == *zone);
+                there().count() < mates
+                    && there().filter(|other| state.does_full_part(*other)).count() < *nodes
+            };
+            mates > 0
+                && volume.primary.is_some_and(|primary| primary.node != node)
+                && state.is_settled(volume)
+                && self.zones.iter().any(has_fewer)
+        })
+    }
+}
+
+impl Round<'_> {
+    /// Takes the next step of a volume that differs from its wish, or notes what it waits for.
+    pub(super) fn tend(&mut self, inspector: &Inspector<'_>, volume: &VolumeRecord) {
+        let state = self.state;
+        let replacement = state.replacement(volume);
+        let is_wanted = replacement.is_some() && state.jobs.running().next().is_some();
+        let stand = if state.services.maintenance.is_some() && !is_wanted {
+            Some(Stand::Held(Refusal::failed("maintenance mode is on").into()))
+        } else if self.facts_of(volume).is_none() {
+            Some(Stand::Acts(format!("volume {} is changing", volume.name)))
+        } else if let Some(replacement) = replacement {
+            Some(self.finish(volume, replacement))
+        } else {
+            self.mend(inspector, volume)
+        };
+        let Some(stand) = stand else { return };
+        let is_held = matches!(stand, Stand::Held(_));
+        if !(is_held && mutated(Mutation::L6)) {
+            let blocks_rebuild = is_held && self.lost(volume).next().is_some();
+            let text = match stand {
+                Stand::Awaits(node) => {
+                    format!("the replica on {} has to get in sync", state.node_label(node))
+                }
+                _ => self.words(volume, &stand),
+            };
+            self.decision.waits.insert(volume.id, Wait { text, blocks_rebuild });
+        }
+        if replacement.is_some() || matches!(stand, Stand::Acts(_)) {
+            self.stands.insert(volume.id, stand);
+        }
+    }
+
+    fn restore_after(&self, volume: &VolumeRecord) -> Option<Duration> {
+        self.state.pools.rebuilds.get(&volume.id).map(|rebuild| Duration::from_secs(rebuild.after_s))
+    }
+
+    /// The removal of a node that a job is working on.
+    fn removal_of(&self, node: NodeId) -> Option<&Removal> {
+        self.state.jobs.removals().map(|(_, removal)| removal).find(|removal| removal.node == node)
+    }
+
+    /// True if a replica has been out of sync and without progress for `limit`.
+    fn is_overdue(&self, volume: &VolumeRecord, node: NodeId, limit: Duration) -> bool {
+        let is_new = volume.replica(node).is_some_and(|replica| replica.last_member.is_none());
+        let is_starting = is_new && matches!(self.condition(volume, node), Some(Condition::Behind { .. }));
+        let limit = if is_starting { limit.max(START_TIMEOUT) } else { limit };
+        volume.member(node).is_none()
+            && self.memory.stall(volume.id, node).is_some_and(|stall| stall >= limit)
+    }
+
+    /// The replicas that count as lost [L3]. A drained node is expected back, unless it was emptied. A job that removes
+    /// a node sees to its replicas, as long as it can.
+    fn lost<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
+        let state = self.state;
+        volume.nodes().filter(move |&node| {
+            self.restore_after(volume).is_some_and(|after| self.is_overdue(volume, node, after))
+                && (state.does_full_part(node) || state.jobs.emptied.contains(&node))
+                && !state.jobs.removals().any(|(job, it)| it.node == node && job.progress.obstacle.is_none())
+        })
+    }
+
+    fn well(&self, volume: &VolumeRecord, without: &[NodeId]) -> usize {
+        volume.nodes().filter(|node| !without.contains(node) && self.is_well(volume, *node)).count()
+    }
+
+    /// True if the copies in sync are enough without the one on `node` [L1].
+    fn may_lose(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        let needed = self.state.wish(volume).copies.min(volume.replicas.len() - 1);
+        self.well(volume, &[node]) >= needed || mutated(Mutation::L1)
+    }
+
+    /// Waits for the first replica that is neither in sync nor one of these.
+    fn await_other(&self, volume: &VolumeRecord, than: &[NodeId]) -> Stand {
+        match volume.nodes().find(|node| !than.contains(node) && !self.is_well(volume, *node)) {
+            Some(node) => Stand::Awaits(node),
+            None => Stand::Acts(format!("volume {} is changing", volume.name)),
+        }
+    }
+
+    /// The next step of a volume in which no replica is being replaced.
+    fn mend(&mut self, inspector: &Inspector<'_>, volume: &VolumeRecord) -> Option<Stand> {
+        let copies = self.state.wish(volume).copies;
+        let lost = Vec::from_iter(self.lost(volume));
+        if let Some(&first) = lost.first() {
+            // An operator may have added a replica in its place.
+            return Some(if volume.replicas.len() - lost.len() < copies {
+                self.add(volume, &Vec::from_iter(lost.into_iter().map(Purpose::Rebuild)))
+            } else if self.well(volume, &[]) >= copies {
+                self.remove(volume, first, false)
+            } else {
+                self.await_other(volume, &lost)
+            });
+        }
+        if volume.replicas.len() < copies {
+            return Some(self.add(volume, &[Purpose::Missing]));
+        }
+        let is_bound = |node: &NodeId| {
+            has_own_disk(self.state, self.facts, volume, *node)
+                || self.state.node_of_writer(volume) == Some(*node)
+        };
+        let has_moves = self.state.jobs.running().any(|job| !matches!(job.order.task, Task::Drain(_)));
+        let moves =
+            Vec::from_iter(inspector.crowded(volume).filter(|node| !is_bound(node)).map(Purpose::Move));
+        if !moves.is_empty() {
+            if has_moves || self.free_slots() == 0 {
+                return Some(Stand::Held(
+                    Refusal::failed("it reaches another zone after other moves").into(),
+                ));
+            }
+            return Some(self.add(volume, &moves));
+        }
+        let out = volume.nodes().find(|node| volume.member(*node).is_none())?;
+        Some(Stand::Awaits(out))
+    }
+
+    /// Adds a replica for the first purpose that finds a place. The replicas to replace may lie in different pools.
+    fn add(&mut self, volume: &VolumeRecord, purposes: &[Purpose]) -> Stand {
+        if let Some(obstacle) = self.pause_of(volume) {
+            return Stand::Held(obstacle);
+        }
+        if !self.facts_of(volume).is_some_and(|facts| facts.is_served) {
+            return Stand::Held(Obstacle { refusal: Refusal::failed("no node serves it"), may_pass: true });
+        }
+        let mut first = None;
+        for &purpose in purposes {
+            match self.add_for(volume, purpose) {
+                Stand::Held(obstacle) => first = first.or(Some(obstacle)),
+                stand => return stand,
+            }
+        }
+        let obstacle = first.unwrap_or_else(|| Refusal::failed("no replica is due").into());
+        self.memory.fail(Subject::Volume(volume.id), obstacle.clone(), self.now);
+        Stand::Held(obstacle)
+    }
+
+    /// Adds a replica in the best place.
+    fn add_for(&mut self, volume: &VolumeRecord, purpose: Purpose) -> Stand {
+        let state = self.state;
+        let wish = state.wish(volume);
+        let leaving = purpose.replaces();
+        let own = leaving.and_then(|node| state.pool_of(volume, node));
+        let used = Vec::from_iter(
+            own.into_iter().chain(volume.nodes().filter_map(|node| state.pool_of(volume, node))),
+        );
+        let pool = match (wish.pool.as_deref(), purpose) {
+            _ if mutated(Mutation::L4) => PoolChoice::Like { used: Vec::new(), needs_pool: false },
+            (Some(pool), _) => PoolChoice::Named(pool),
+            (None, Purpose::Move(_)) => own.map_or(PoolChoice::Directory, PoolChoice::Named),
+            (None, Purpose::Missing) => PoolChoice::Like { needs_pool: !used.is_empty(), used },
+            (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },
+        };
+        let size = Size::of(volume, self.facts);
+        let staying = Vec::from_iter(volume.nodes().filter(|node| Some(*node) != leaving));
+        let failures = self.memory.failures(volume.id, self.now);
+        let demand =
+            Demand { count: 1, size, origin: Origin::Cluster, pool, staying, leaving, near: None, failures };
+        let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
+        if !self.may_step(volume) {
+            return looks;
+        }
+        let Some(ledger) = self.ledger() else { return looks };
+        let mut choice = place(ledger, &demand);
+        let mates = |node| state.zone_mates(node, demand.staying.iter().copied());
+        choice
+            .places
+            .retain(|(node, _)| !matches!(purpose, Purpose::Move(from) if mates(*node) >= mates(from)));
+        let Some((node, pool)) = choice.places.pop() else {
+            let what = match purpose {
+                Purpose::Rebuild(lost) => {
+                    format!(
+                        "the replica on {} is lost, and no other data node can take one",
+                        state.node_label(lost)
+                    )
+                }
+                Purpose::Missing => "no other data node can take a replica".into(),
+                _ => "no node of another zone can take a replica".into(),
+            };
+            return Stand::Held(Refusal::failed(what + &reasons(&choice.unfit)).into());
+        };
+        ledger.book(node, pool.as_deref(), size);
+        self.take(
+            volume,
+            Step::Add(Addition { volume: volume.id, node, pool, disk: None, as_file: false, purpose }),
+        )
+    }
+
+    /// The next step of a replacement.
+    fn finish(&mut self, volume: &VolumeRecord, replacement: Replacement) -> Stand {
+        let Replacement { from, to, is_rebuild } = replacement;
+        let copies = self.state.wish(volume).copies;
+        let discards =
+            self.removal_of(from).is_some_and(|removal| removal.is_lost || removal.discards_differing);
+        let is_needless = is_rebuild && self.well(volume, &[to]) >= copies;
+        if volume.member(to).is_none() {
+            if is_needless || is_rebuild && self.is_well(volume, from) {
+                return self.remove(volume, to, true);
+            }
+            return self.await_new(volume, replacement);
+        }
+        if !self.is_well(volume, to) {
+            return Stand::Awaits(to);
+        }
+        let is_primary = volume.primary.is_some_and(|primary| primary.node == to);
+        if is_needless && !is_primary {
+            return self.remove(volume, to, false);
+        }
+        let lost = Vec::from_iter(self.lost(volume).filter(|node| *node != from));
+        if volume.member(from).is_none() {
+            // The replica that an operator has added meanwhile is to stay, if it gets in sync.
+            if is_rebuild && !is_needless && volume.replicas.len() - 2 - lost.len() >= copies {
+                return self.await_other(volume, &[&[from], &lost[..]].concat());
+            }
+            return self.remove(volume, from, discards);
+        }
+        if self.may_lose(volume, from) {
+            return self.remove(volume, from, discards);
+        }
+        match lost.first() {
+            // Below this level, the removal of a third replica would not end the rebuild.
+            _ if is_rebuild && self.state.level < Level::JOBS => self.remove(volume, to, false),
+            // The new replica stands in for that one.
+            Some(&lost) => self.remove(volume, lost, false),
+            None => self.await_other(volume, &[from]),
+        }
+    }
+
+    /// Waits for the new replica of a replacement, or gives it up and remembers its node.
+    fn await_new(&mut self, volume: &VolumeRecord, Replacement { from, to, .. }: Replacement) -> Stand {
+        let [name, node] = [volume.name.clone(), self.state.node_label(to)];
+        let failure = match self.condition(volume, to) {
+            Some(Condition::Failed(why)) => Some(why),
+            _ => None,
+        };
+        // The operator has chosen that node, so there is no other to try.
+        if self.removal_of(from).and_then(|removal| removal.heir.as_ref()).is_some_and(|heir| heir.node == to)
+        {
+            return self.await_named(volume, to);
+        }
+        let patience = self.restore_after(volume).unwrap_or(PROGRESS_TIMEOUT);
+        if !self.is_overdue(
+            volume,
+            to,
+            if failure.is_some() { patience.min(FAILURE_TIMEOUT) } else { patience },
+        ) {
+            return Stand::Awaits(to);
+        }
+        let why = failure.map_or_else(|| "has made no progress".into(), |why| format!("has failed: {why}"));
+        let obstacle = Obstacle::from(Refusal::failed(format!("the copy of {name} to {node} {why}")));
+        self.memory.blame(volume.id, to, obstacle, self.now);
+        self.remove(volume, to, true)
+    }
+
+    /// Waits for a new replica on a node that an operator has named.
+    pub(super) fn await_named(&self, volume: &VolumeRecord, node: NodeId) -> Stand {
+        let Some(Condition::Failed(why)) = self.condition(volume, node) else { return Stand::Awaits(node) };
+        let text = format!(
+            "the replica of {} on {} cannot be used: {why}",
+            volume.name,
+            self.state.node_label(node)
+        );
+        Stand::Held(Refusal::failed(text).into())
+    }
+}

@@ -1,0 +1,128 @@
+//! Where new replicas go, and what the jobs that move replicas achieve.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::jobs::{Heir, Removal};
+
+const REBALANCE: Task = Task::Rebalance { only_primaries: false };
+
+/// The replicas and the primaries of each data node.
+fn counts(b: &Bench) -> Vec<(usize, usize)> {
+    let of = |node: &NodeId| {
+        let here = || b.c.state.volumes.values().filter(|volume| volume.replica(*node).is_some());
+        (here().count(), here().filter(|volume| volume.primary.unwrap().node == *node).count())
+    };
+    b.c.state.nodes.keys().filter(|node| node.0 >= FIRST).map(of).collect()
+}
+
+#[test]
+fn new_volumes_spread_their_replicas_and_their_primaries() {
+    let b = Bench::new("aaa", []);
+    let rooms = b.facts().rooms.unwrap();
+    let mut ledger = Ledger::new(&b.c.state, &rooms);
+    let size = Size { volume: MIB, whole: MIB, data: 0 };
+    let demand = Demand {
+        count: 2,
+        size,
+        origin: Origin::Operator,
+        pool: PoolChoice::Directory,
+        staying: Vec::new(),
+        leaving: None,
+        near: None,
+        failures: BTreeMap::new(),
+    };
+    for _ in 0..12 {
+        let places = place(&ledger, &demand).places;
+        places.iter().for_each(|(node, _)| ledger.book(*node, None, size));
+        ledger.count_primary(places[0].0);
+    }
+    let loads = Vec::from_iter(ledger.nodes.values().map(|load| (load.replicas, load.primaries)));
+    assert_eq!(loads, [(8, 4); 3]);
+}
+
+#[test]
+fn a_tenth_node_gets_its_share_and_nothing_else_moves() {
+    let mut b = Bench::new("abcabcabca", (0..300).map(|at| (8, vec![at % 9, (at + 1) % 9])));
+    let moved = b.carry_out(REBALANCE);
+    let counts = counts(&b);
+    let is_even = |(replicas, primaries): &(usize, usize)| (54..=66).contains(replicas) && *primaries == 30;
+    assert!(counts.iter().all(is_even), "{counts:?}");
+    assert_eq!(moved, counts[9].0);
+}
+
+#[test]
+fn a_second_zone_gets_one_copy_of_each_volume_and_nothing_is_copied_back() {
+    let mut b = Bench::new("aabb", (0..4).map(|_| (8, vec![0, 1])));
+    assert_eq!((b.carry_out(REBALANCE), counts(&b)), (4, vec![(2, 1); 4]));
+}
+
+#[test]
+fn a_larger_pool_gets_more_and_one_that_is_too_small_nothing() {
+    let mut b = Bench::new("aaa", (0..30).map(|_| (8, vec![0])));
+    b.sizes = [((node(1), None), 2 << 40), ((node(2), None), 7 * MIB)].into();
+    b.carry_out(REBALANCE);
+    assert_eq!(counts(&b), [(10, 10), (20, 20), (0, 0)]);
+}
+
+#[test]
+fn replicas_change_their_pool_by_way_of_a_spare_node() {
+    let task = Task::EmptyPool { pool: "slow".into(), nodes: BTreeSet::new(), into: Some("fast".into()) };
+    let mut b = Bench::new("aaaa", [(8, vec![3])]);
+    b.add_pool("slow", &[0, 1]);
+    b.wish(2, Some("slow"));
+    b.run(10);
+    b.carry_out(Task::EmptyNode { node: node(3), into: Some("slow".into()) });
+    b.add_pool("fast", &[0, 1]);
+    assert!(b.foresee(&task).obstacle.is_some());
+    b.add_pool("fast", &[2]);
+    assert_eq!(b.carry_out(task), 2);
+    let pools = Vec::from_iter(b.volume().nodes().map(|node| b.c.state.pool_of(b.volume(), node)));
+    assert_eq!(pools, [Some("fast"); 2]);
+    assert_eq!(b.c.state.wish(b.volume()).pool.as_deref(), Some("fast"));
+}
+
+#[test]
+fn the_removal_of_a_third_replica_ends_a_relocation() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    b.c.must(Purpose::Move(node(0)).command(&b.c.state, b.volume(), node(2), None));
+    b.resync();
+    assert!(b.volume().relocation.is_some());
+    b.propose(V, ProposalKind::Drop(member(FIRST + 1, 1)));
+    assert_eq!(b.volume().relocation, None);
+}
+
+#[test]
+fn a_new_leader_finishes_a_job_after_each_of_its_steps() {
+    let heir = Heir { node: node(2), as_file: false, pool: None, disks: Vec::new() };
+    let removal = Removal { node: node(0), is_lost: false, discards_differing: false, heir: Some(heir) };
+    for task in [Task::Remove(removal), Task::EmptyNode { node: node(0), into: None }] {
+        let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+        b.begin(task);
+        for _ in 0..10 {
+            b.planner = Planner::default();
+            b.run(1);
+        }
+        assert_eq!((b.members(), b.added.len()), (vec![1, 2], 1));
+        assert_eq!(b.c.state.jobs.all[0].end, Some(End::Done));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+    #[test]
+    fn any_rebalance_ends_with_the_same_copies_in_as_many_zones_as_possible(
+        zones in "[abc]{5,8}",
+        sizes in prop::array::uniform8(1..5u64),
+        volumes in prop::collection::vec((1..200u64, prop::sample::subsequence(vec![0, 1, 2, 3, 4], 1..=4)), 1..30),
+    ) {
+        let mut b = Bench::new(&zones, volumes.clone());
+        b.sizes = (0..).zip(sizes).map(|(at, size)| ((node(at), None), size << 40)).collect();
+        b.carry_out(REBALANCE);
+        for (volume, (_, before)) in b.c.state.volumes.values().zip(volumes) {
+            let used = BTreeSet::from_iter(volume.in_sync.iter().map(|it| b.c.state.zone_of(it.node))).len();
+            let possible = before.len().min(BTreeSet::from_iter(zones.chars()).len());
+            prop_assert_eq!((volume.replicas.len(), used), (before.len(), possible));
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Jobs: long work that an operator has asked for, and that the leader carries out.
+
+use std::collections::BTreeSet;
+
+use blkrepl_core::types::{NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use crate::refusal::Refusal;
+use crate::refused::Refused;
+use crate::shared::Shared;
+
+/// The most jobs that run at one time.
+pub const RUNNING_MAX: usize = 64;
+/// So many jobs that have ended stay on record.
+pub const ENDED_MAX: usize = 32;
+
+/// What a job is to achieve.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// This drained node has no service and no primary.
+    Drain(NodeId),
+    /// A node has no replica, and each volume keeps its number of copies.
+    EmptyNode {
+        /// The node.
+        node: NodeId,
+        /// The pool that takes the replicas; `None`: the one with the same name.
+        into: Option<String>,
+    },
+    /// The same for a pool.
+    EmptyPool {
+        /// The pool's name.
+        pool: String,
+        /// The nodes whose pool is meant; all if empty.
+        nodes: BTreeSet<NodeId>,
+        /// The pool that takes the replicas; `None`: the one with the same name.
+        into: Option<String>,
+    },
+    /// The replicas spread over the zones, and the nodes are even.
+    Rebalance {
+        /// No replica moves.
+        only_primaries: bool,
+    },
+    /// A node is no longer part of the cluster.
+    Remove(Removal),
+}
+
+/// How a node leaves the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// The node.
+    pub node: NodeId,
+    /// The operator says that the node will never come back.
+    pub is_lost: bool,
+    /// Its replicas go even if one may be the only right copy.
+    pub discards_differing: bool,
+    /// The node that gets its replicas; `None`: each volume loses a copy.
+    pub heir: Option<Heir>,
+}
+
+/// The node that replaces another one, and where its new replicas lie.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heir {
+    /// The node.
+    pub node: NodeId,
+    /// The replicas may be files in the node's directory.
+    pub as_file: bool,
+    /// The pool that the operator has named.
+    pub pool: Option<String>,
+    /// The files or disks that the operator has named.
+    pub disks: Vec<(VolumeId, String)>,
+}
+
+impl Task {
+    /// The one node that the task is about.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Drain(node) | Self::EmptyNode { node, .. } | Self::Remove(Removal { node, .. }) => {
+                Some(*node)
+            }
+            Self::EmptyPool { .. } | Self::Rebalance { .. } => None,
+        }
+    }
+
+    /// True if the task takes all replicas out of this pool of a node. Without a pool, the rest of the node is meant.
+    #[must_use]
+    pub fn empties(&self, node: NodeId, pool: Option<&str>) -> bool {
+        match self {
+            Self::EmptyNode { .. } | Self::Remove(_) => self.node() == Some(node),
+            Self::EmptyPool { pool: name, nodes, .. } => {
+                pool == Some(name) && (nodes.is_empty() || nodes.contains(&node))
+            }
+            Self::Drain(_) | Self::Rebalance { .. } => false,
+        }
+    }
+}
+
+/// What a job waits for. Whoever shows the job can ask how far that is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Awaited {
+    /// This replica has to get in sync.
+    Replica(VolumeId, NodeId),
+    /// This service has to stop or to start.
+    Service(String),
+}
+
+/// How far a job is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The replicas, primaries and services that still have to move.
+    pub left: usize,
+    /// What the job does or waits for.
+    pub text: String,
+    /// The subject of that text.
+    pub awaited: Option<Awaited>,
+    /// The job has not advanced for a long time.
+    pub is_stalled: bool,
+    /// Why the job cannot go on. It keeps trying.
+    pub obstacle: Option<Refusal>,
+}
+
+/// How a job has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum End {
+    /// Its task is achieved.
+    Done,
+    /// Its command has reported this obstacle, so its operator does not expect it to go on.
+    Failed(Refusal),
+    /// It was cancelled. The text completes "was cancelled".
+    Cancelled(String),
+}
+
+/// The record of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// Its number, which is never reused.
+    pub id: u64,
+    /// What was asked, by whom, and when.
+    pub order: Order,
+    /// The most parts that were left at any time.
+    pub parts: usize,
+    /// How far it is.
+    pub progress: Progress,
+    /// `None` while it runs.
+    pub end: Option<End>,
+}
+
+/// What an operator has asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The task.
+    pub task: Task,
+    /// The command, as one would type it.
+    pub command: String,
+    /// The user or client.
+    pub by: String,
+    /// The time, in seconds since 1970.
+    pub time: u64,
+}
+
+/// The jobs of a cluster, and what lasts of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Jobs {
+    /// The jobs that run, and the last ones that have ended; oldest first.
+    pub all: Shared<Vec<Job>>,
+    /// The id of the newest job.
+    pub last_id: u64,
+    /// The drained nodes that get no replica, even if a command names them.
+    pub emptied: BTreeSet<NodeId>,
+}
+
+impl Jobs {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The jobs that have not ended.
+    pub fn running(&self) -> impl Iterator<Item = &Job> {
+        self.all.iter().filter(|job| job.end.is_none())
+    }
+
+    /// The job with this id, while it is on record.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<&Job> {
+        self.all.iter().find(|job| job.id == id)
+    }
+
+    /// The removals of nodes that are under way.
+    pub fn removals(&self) -> impl Iterator<Item = (&Job, &Removal)> {
+        self.running().filter_map(|job| match &job.order.task {
+            Task::Remove(removal) => Some((job, removal)),
+            _ => None,
+        })
+    }
+
+    /// Ends the running jobs that `which` selects.
+    pub fn end(&mut self, which: impl Fn(&Job) -> bool, end: &End) {
+        if !self.running().any(&which) {
+            return;
+        }
+        let mut surplus =
+            self.all.iter().filter(|job| job.end.is_some()).count().saturating_sub(ENDED_MAX - 1);
+        self.all.retain(|job| {
+            let goes = surplus > 0 && job.end.is_some();
+            surplus -= usize::from(goes);
+            !goes
+        });
+        for job in self.all.iter_mut().filter(|job| job.end.is_none() && which(job)) {
+            job.end = Some(end.clone());
+        }
+    }
+}
+
+impl ClusterState {
+    /// Fails if a node, or this pool of it, must get no new replica.
+    ///
+    /// # Errors
+    /// [`Refused::Busy`], with the way out.
+    pub fn check_open(&self, node: NodeId, pool: Option<&str>) -> Result<(), Refused> {
+        if let Some(job) = self.jobs.running().find(|job| job.order.task.empties(node, pool)) {
+            let Job { id, order: Order { command, .. }, .. } = job;
+            let name = self.node_label(node);
+            let place = pool.map_or_else(|| name.clone(), |pool| format!("pool {pool} of {name}"));
+            return Err(Refused::Busy(format!(
+                "{place} gets no replica during job {id}, `{command}`; choose another place, or cancel that job"
+            )));
+        }
+        if self.jobs.emptied.contains(&node) {
+            let name = self.node_label(node);
+            return Err(Refused::Busy(format!(
+                "{name} was emptied, and gets no replica until `blkrepl node undrain {name}`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// A copy of the state in which a job with this task runs too, under the id 0. For a dry run, and for a cluster
+    /// that cannot record jobs yet.
+    #[must_use]
+    pub fn with_job(&self, task: Task) -> Self {
+        let mut copy = self.clone();
+        let order = Order { task, command: String::new(), by: String::new(), time: 0 };
+        copy.jobs.all.push(Job { id: 0, order, parts: 0, progress: Progress::default(), end: None });
+        copy
+    }
+}
+
+/// A change of the jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobOp {
+    /// Begins a job. It takes the place of an earlier job with the same aim.
+    Begin(Box<Order>),
+    /// Records how far a job is. Has no effect on a job that has ended.
+    Report(u64, Box<Progress>),
+    /// Ends a job. Has no effect on a job that has ended.
+    End(u64, End),
+    /// Drains a node, and keeps new replicas away from it.
+    Close(NodeId),
+}

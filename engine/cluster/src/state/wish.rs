@@ -1,0 +1,89 @@
+//! What an operator wants of a volume's replicas, apart from where they happen to lie.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use blkrepl_core::types::{NodeId, REPLICAS_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::pools::{Location, Rebuild};
+use super::{ClusterState, VolumeRecord};
+use crate::refused::Refused;
+
+/// The wish of a volume. Commands of operators change it, and the cluster's own repairs do not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wish {
+    /// The number of replicas.
+    pub copies: usize,
+    /// The only pool in which the cluster may put a replica; `None`: any, but first those of the other replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The nodes that an operator has named. The cluster chooses the others.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub nodes: BTreeSet<NodeId>,
+}
+
+impl Wish {
+    /// Checks the number of copies.
+    pub(crate) fn check(&self) -> Result<(), Refused> {
+        let wrong = || Refused::Invalid(format!("a volume has 1 to {REPLICAS_MAX} copies"));
+        (1..=REPLICAS_MAX).contains(&self.copies).then_some(()).ok_or_else(wrong)
+    }
+}
+
+/// A new replica that is to take the place of another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// The node whose replica is to go.
+    pub from: NodeId,
+    /// The node of the new replica.
+    pub to: NodeId,
+    /// The old replica was lost. If it comes back first, the new one goes instead.
+    pub is_rebuild: bool,
+}
+
+impl Replacement {
+    pub(crate) fn of(volume: &VolumeRecord, rebuild: Option<&Rebuild>) -> Option<Self> {
+        if let Some(relocation) = volume.relocation {
+            return Some(Self { from: relocation.from, to: relocation.to, is_rebuild: false });
+        }
+        let (from, to) = rebuild?.under_way?;
+        Some(Self { from, to, is_rebuild: true })
+    }
+}
+
+impl ClusterState {
+    /// The wish of a volume. Below [`Level::JOBS`](crate::Level::JOBS), it follows from the present replicas.
+    #[must_use]
+    pub fn wish<'a>(&self, volume: &'a VolumeRecord) -> Cow<'a, Wish> {
+        volume.wish.as_ref().map_or_else(|| Cow::Owned(self.wish_of_layout(volume)), Cow::Borrowed)
+    }
+
+    /// The wish that the present replicas meet. On a node with several pools, an operator must have named the pool.
+    pub(crate) fn wish_of_layout(&self, volume: &VolumeRecord) -> Wish {
+        let new = self.replacement(volume).map(|replacement| replacement.to);
+        let nodes = BTreeSet::from_iter(volume.nodes().filter(|node| Some(*node) != new));
+        let was_named = nodes.iter().any(|node| self.pools.of(*node).count() > 1);
+        let pool = if was_named { self.shared_pool(volume).map(Into::into) } else { None };
+        Wish { copies: nodes.len(), pool, nodes }
+    }
+
+    /// The pool in which a replica lies.
+    #[must_use]
+    pub fn pool_of(&self, volume: &VolumeRecord, node: NodeId) -> Option<&str> {
+        self.pools.location(volume.id, node).and_then(Location::pool)
+    }
+
+    /// The name of the pools, if all replicas lie in pools of one name.
+    pub(crate) fn shared_pool(&self, volume: &VolumeRecord) -> Option<&str> {
+        let mut pools = volume.nodes().map(|node| self.pool_of(volume, node));
+        let first = pools.next()??;
+        pools.all(|pool| pool == Some(first)).then_some(first)
+    }
+
+    /// The relocation or the rebuild that is under way.
+    #[must_use]
+    pub fn replacement(&self, volume: &VolumeRecord) -> Option<Replacement> {
+        Replacement::of(volume, self.pools.rebuilds.get(&volume.id))
+    }
+}
