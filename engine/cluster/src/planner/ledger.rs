@@ -152,7 +152,9 @@ impl<'a> Ledger<'a> {
         for volume in facts.volumes.keys().filter_map(|id| state.volumes.get(id)) {
             for new in volume.replicas.iter().filter(|replica| replica.last_member.is_none()) {
                 if let Some(account) = ledger.account_mut(new.node, state.pool_of(volume, new.node)) {
-                    account.free -= i128::from(Size::of(volume, facts).data);
+                    // A part may be there already, and no more can come than the place has promised.
+                    let data = i128::from(Size::of(volume, facts).data);
+                    account.free = (account.free - data).max(account.unpromised);
                 }
             }
         }

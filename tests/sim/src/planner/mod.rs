@@ -99,10 +99,11 @@ mod tests {
         }
     }
 
-    /// A stalled job without a warning, a barred node that had no fault, and a replica that kept to a crowded zone.
+    /// A stalled job without a warning, a barred node that had no fault, a replica that kept to a crowded zone, and a
+    /// copy whose data counted twice.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
-        for seed in [277, 844, 1669, 2436, 3879, 4435] {
+        for seed in [277, 844, 1669, 2436, 3879, 4435, 7_018_599] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }
     }
