@@ -3,7 +3,7 @@
 //!
 //! `cargo bench --profile dist -p blkrepl-benches --bench planner`
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,8 +13,7 @@ use blkrepl_cluster::fixture::{Cluster, VOL, member, record};
 use blkrepl_cluster::jobs::Task;
 use blkrepl_cluster::placement::PlacementOp;
 use blkrepl_cluster::planner::{
-    Condition, Demand, Facts, Ledger, Origin, Planner, PoolChoice, Room, Rooms, Size, VolumeFacts, foresee,
-    place,
+    Condition, Demand, Facts, Ledger, Planner, PoolChoice, Room, Rooms, Size, VolumeFacts, foresee, place,
 };
 use blkrepl_cluster::pools::PoolOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind, VolumeRecord};
@@ -113,16 +112,8 @@ fn measure(volumes: u64) -> Result<[(&'static str, Duration); 5]> {
     let known = facts(&whole);
     let rooms = rooms(&whole);
     let has_moves = |task| foresee(&whole, &task, &known, &rooms).is_ok_and(|plan| !plan.moves.is_empty());
-    let demand = Demand {
-        count: 2,
-        size: Size { volume: 1 << 30, whole: 1 << 30, data: 0 },
-        origin: Origin::Operator,
-        pool: PoolChoice::Directory,
-        staying: Vec::new(),
-        leaving: None,
-        near: None,
-        failures: BTreeMap::new(),
-    };
+    let size = Size { volume: 1 << 30, whole: 1 << 30, data: 0 };
+    let demand = Demand::of_new_volume(2, size, PoolChoice::Directory);
     let degraded = cluster(volumes, Some(NodeId(FIRST)))?;
     let after_loss = facts(&degraded);
     let rebuilds = || {

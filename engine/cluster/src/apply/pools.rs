@@ -27,7 +27,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
         PoolOp::Abandon { volume } => abandon(state, volume),
         PoolOp::AddReplica { volume, expected_epoch, node, location, instead_of } => {
             location.iter().try_for_each(|location| check_location(state, node, location))?;
-            state.check_open(node, location.as_ref().and_then(Location::pool))?;
+            state.check_open_at(node, location.as_ref())?;
             let epoch = volumes::apply(state, index, ClusterOp::AddReplica { volume, expected_epoch, node })?;
             if let (Some(location), Some(record)) = (location, state.volumes.get(&volume)) {
                 let new = || Placement {

@@ -152,16 +152,10 @@ impl<'a> Layout<'a> {
         from: NodeId,
         pool: Option<&str>,
     ) -> Result<Place, Vec<Refusal>> {
-        let demand = Demand {
-            count: 1,
-            size: Size::of(volume, self.facts),
-            origin: Origin::Cluster,
-            pool: pool.map_or(PoolChoice::Directory, PoolChoice::Named),
-            staying: self.nodes_of(volume.id).filter(|node| *node != from).collect(),
-            leaving: Some(from),
-            near: None,
-            failures: self.memory.failures(volume.id, self.now),
-        };
+        let size = Size::of(volume, self.facts);
+        let failures = self.memory.failures(volume.id, self.now);
+        let demand =
+            Demand::of_cluster(size, PoolChoice::only(pool), self.nodes_of(volume.id), Some(from), failures);
         let mut choice = place(&self.ledger, &demand);
         choice.places.pop().ok_or(choice.unfit)
     }
@@ -290,11 +284,7 @@ impl<'a> Layout<'a> {
                     .check(to.0, to.1.as_deref(), Size::of(volume, self.facts), Origin::Cluster)
                     .is_ok()
                 && state.node_of_writer(volume) != Some(from.0)
-                && self
-                    .memory
-                    .failures(*id, self.now)
-                    .get(&to.0)
-                    .is_none_or(|failures| failures.bar.is_none())
+                && !self.memory.is_barred(*id, to.0, self.now)
         };
         // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
         let content = self.content.get(from)?;

@@ -130,11 +130,16 @@ impl Memory {
         self.stalls.get(&(volume, node)).map(|stall| stall.length)
     }
 
-    /// True if a replica has made no progress for a long time, whosever fault that is.
+    /// True if a replica has made no progress for a long time, whatever the cause.
     pub(super) fn is_stalled(&self, volume: VolumeId, node: NodeId) -> bool {
         self.stalls
             .get(&(volume, node))
             .is_some_and(|stall| stall.length.max(stall.unserved) >= STALL_TIMEOUT)
+    }
+
+    /// True while a node gets no replica of a volume, because a copy has failed there.
+    pub(super) fn is_barred(&self, volume: VolumeId, node: NodeId, now: Duration) -> bool {
+        self.failures(volume, now).get(&node).is_some_and(|failures| failures.bar.is_some())
     }
 
     /// Bars the node of a copy that has failed. Each copy counts once, however long its removal takes.

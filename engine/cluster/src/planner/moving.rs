@@ -30,6 +30,11 @@ pub(super) struct Plan {
     was_made: bool,
 }
 
+/// True if no volume takes a step or is being copied.
+fn are_all_held(stands: &[(&VolumeRecord, Stand)]) -> bool {
+    stands.iter().all(|(_, stand)| matches!(stand, Stand::Held(_)))
+}
+
 impl<'a> Round<'a> {
     /// How many more replicas may begin to move. Each takes twice its room meanwhile.
     pub(super) fn free_slots(&self) -> usize {
@@ -45,7 +50,7 @@ impl<'a> Round<'a> {
     /// Returns how many parts are left, and what the job does.
     pub(super) fn move_replicas(&mut self, task: &Task, plan: &mut Plan) -> (usize, Verdict) {
         let mut stands = self.under_way(task);
-        let is_idle = stands.iter().all(|(_, stand)| matches!(stand, Stand::Held(_)));
+        let is_idle = are_all_held(&stands);
         if plan.moves.is_empty() && plan.primaries.is_empty() && (is_idle || !plan.was_made) {
             match self.plan_again(task, plan, &mut stands) {
                 Some(verdict) if is_idle => return (stands.len(), verdict),
@@ -53,7 +58,7 @@ impl<'a> Round<'a> {
             }
         }
         self.begin_moves(plan, &mut stands);
-        if plan.moves.is_empty() && stands.iter().all(|(_, stand)| matches!(stand, Stand::Held(_))) {
+        if plan.moves.is_empty() && are_all_held(&stands) {
             self.move_primaries(plan, &mut stands);
         }
         let left = stands.len() + plan.moves.len() + plan.primaries.len();
@@ -100,7 +105,7 @@ impl<'a> Round<'a> {
         stands: &mut Vec<(&'a VolumeRecord, Stand)>,
     ) -> Option<Verdict> {
         let state = self.state;
-        let is_idle = stands.iter().all(|(_, stand)| matches!(stand, Stand::Held(_)));
+        let is_idle = are_all_held(stands);
         let (Some(rooms), true) = (&self.facts.rooms, self.facts.has_all_volumes) else {
             return Some(self.ask_for_plan());
         };
@@ -160,7 +165,7 @@ impl<'a> Round<'a> {
             && let Some(one) = plan.moves.pop_front()
         {
             let Some(volume) = state.volumes.get(&one.volume) else { continue };
-            let is_busy = stands.iter().any(|(_, stand)| !matches!(stand, Stand::Held(_)));
+            let is_busy = !are_all_held(stands);
             let node = one.to.0;
             let pool = one.to.1.as_deref();
             if let Some(stand) = self.stands.get(&volume.id) {
@@ -173,8 +178,7 @@ impl<'a> Round<'a> {
                 later.push_back(one);
                 continue;
             }
-            let is_barred =
-                self.memory.failures(volume.id, self.now).get(&node).is_some_and(|it| it.bar.is_some());
+            let is_barred = self.memory.is_barred(volume.id, node, self.now);
             let is_void = volume.replica(one.from).is_none() || volume.replica(node).is_some();
             if is_void || is_barred || self.pause_of(volume).is_some() || !self.keeps_plan_valid(volume, &one)
             {

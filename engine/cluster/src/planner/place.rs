@@ -29,6 +29,19 @@ pub enum PoolChoice<'a> {
     },
 }
 
+impl<'a> PoolChoice<'a> {
+    /// Only the pools with this name; without a name, only a directory.
+    pub(super) fn only(pool: Option<&'a str>) -> Self {
+        pool.map_or(Self::Directory, Self::Named)
+    }
+
+    /// Only the pools with this name; without a name, any place.
+    #[must_use]
+    pub fn named_or_any(pool: Option<&'a str>) -> Self {
+        pool.map_or(Self::Like { used: Vec::new(), needs_pool: false }, Self::Named)
+    }
+}
+
 /// How copies to a node have failed lately.
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
@@ -59,6 +72,36 @@ pub struct Demand<'a> {
     pub failures: BTreeMap<NodeId, Failures>,
 }
 
+impl<'a> Demand<'a> {
+    /// The replicas of a volume that an operator creates.
+    #[must_use]
+    pub fn of_new_volume(count: usize, size: Size, pool: PoolChoice<'a>) -> Self {
+        let failures = BTreeMap::new();
+        Self {
+            count,
+            size,
+            origin: Origin::Operator,
+            pool,
+            staying: Vec::new(),
+            leaving: None,
+            near: None,
+            failures,
+        }
+    }
+
+    /// One replica that the cluster adds by itself. The volume's replicas are on `nodes`, including a `leaving` one.
+    pub(super) fn of_cluster(
+        size: Size,
+        pool: PoolChoice<'a>,
+        nodes: impl Iterator<Item = NodeId>,
+        leaving: Option<NodeId>,
+        failures: BTreeMap<NodeId, Failures>,
+    ) -> Self {
+        let staying = nodes.filter(|node| Some(*node) != leaving).collect();
+        Self { count: 1, size, origin: Origin::Cluster, pool, staying, leaving, near: None, failures }
+    }
+}
+
 /// The answer to a [`Demand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
@@ -76,8 +119,14 @@ struct Candidate<'a> {
     demerit: (usize, u32),
 }
 
-/// Chooses places. In this order, it prefers: the volume's own pool, a node to which no copy has failed, a zone with
-/// few of the volume's replicas, a pool to a directory, room that is not promised, and at equal room few replicas [L4].
+/// Chooses places [L4]. In this order, it prefers:
+///
+/// 1. the volume's own pool;
+/// 2. a node to which no copy has failed;
+/// 3. a zone with few of the volume's replicas;
+/// 4. a pool to a directory;
+/// 5. room that is not promised;
+/// 6. at equal room, a node with few replicas.
 #[must_use]
 pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     let state = ledger.state;

@@ -11,7 +11,7 @@ use blkrepl_core::types::NodeId;
 
 use super::facts::Condition;
 use super::layout::has_own_disk;
-use super::ledger::{Origin, Size};
+use super::ledger::Size;
 use super::memory::{Obstacle, Subject};
 use super::outlook::reasons;
 use super::place::{Demand, PoolChoice, place};
@@ -226,17 +226,15 @@ impl Round<'_> {
             own.into_iter().chain(volume.nodes().filter_map(|node| state.pool_of(volume, node))),
         );
         let pool = match (wish.pool.as_deref(), purpose) {
-            _ if mutated(Mutation::L4) => PoolChoice::Like { used: Vec::new(), needs_pool: false },
+            _ if mutated(Mutation::L4) => PoolChoice::named_or_any(None),
             (Some(pool), _) => PoolChoice::Named(pool),
-            (None, Purpose::Move(_)) => own.map_or(PoolChoice::Directory, PoolChoice::Named),
+            (None, Purpose::Move(_)) => PoolChoice::only(own),
             (None, Purpose::Missing) => PoolChoice::Like { needs_pool: !used.is_empty(), used },
             (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },
         };
         let size = Size::of(volume, self.facts);
-        let staying = Vec::from_iter(volume.nodes().filter(|node| Some(*node) != leaving));
         let failures = self.memory.failures(volume.id, self.now);
-        let demand =
-            Demand { count: 1, size, origin: Origin::Cluster, pool, staying, leaving, near: None, failures };
+        let demand = Demand::of_cluster(size, pool, volume.nodes(), leaving, failures);
         let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
         if !self.may_step(volume) {
             return looks;
@@ -319,12 +317,9 @@ impl Round<'_> {
         {
             return self.await_named(volume, to);
         }
-        let patience = self.restore_after(volume).unwrap_or(PROGRESS_TIMEOUT);
-        if !self.is_overdue(
-            volume,
-            to,
-            if failure.is_some() { patience.min(FAILURE_TIMEOUT) } else { patience },
-        ) {
+        let timeout = self.restore_after(volume).unwrap_or(PROGRESS_TIMEOUT);
+        let timeout = if failure.is_some() { timeout.min(FAILURE_TIMEOUT) } else { timeout };
+        if !self.is_overdue(volume, to, timeout) {
             return Stand::Awaits(to);
         }
         let why = failure.map_or_else(|| "has made no progress".into(), |why| format!("has failed: {why}"));

@@ -135,7 +135,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A stand in words. Whoever shows a wait for a replica can append how far that replica is.
+    /// A stand in words. To a wait for a replica, the runner appends how far that replica is.
     pub(super) fn words(&self, volume: &VolumeRecord, stand: &Stand) -> String {
         match stand {
             Stand::Acts(text) => text.clone(),

@@ -6,6 +6,7 @@ use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
+use super::pools::Location;
 use crate::refusal::Refusal;
 use crate::refused::Refused;
 use crate::shared::Shared;
@@ -97,7 +98,7 @@ impl Task {
     }
 }
 
-/// What a job waits for. Whoever shows the job can ask how far that is.
+/// What a job waits for. The node that shows the job can ask how far that is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Awaited {
@@ -238,6 +239,14 @@ impl ClusterState {
             )));
         }
         Ok(())
+    }
+
+    /// As [`Self::check_open`], for the location of a new replica.
+    ///
+    /// # Errors
+    /// [`Refused::Busy`], with the way out.
+    pub fn check_open_at(&self, node: NodeId, location: Option<&Location>) -> Result<(), Refused> {
+        self.check_open(node, location.and_then(Location::pool))
     }
 
     /// A copy of the state in which a job with this task runs too, under the id 0. For a dry run, and for a cluster

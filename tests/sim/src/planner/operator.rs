@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::jobs::{End, Heir, JobOp, Order, Removal, Task};
 use blkrepl_cluster::placement::PlacementOp;
-use blkrepl_cluster::planner::{Demand, Ledger, Needs, Origin, Outlook, PoolChoice, Size, foresee, place};
+use blkrepl_cluster::planner::{Demand, Ledger, Needs, Outlook, PoolChoice, Size, foresee, place};
 use blkrepl_cluster::pools::{Backing, Location, PoolLimits, PoolOp};
 use blkrepl_cluster::wish::Wish;
 use blkrepl_cluster::{ClusterOp, DatabaseId, Duty, Level, NodeAddrs, NodeKind, NodeRecord, Prepared};
@@ -98,18 +98,8 @@ impl World {
         let copies = self.rng.pick(&[1, 2, 2, 2, 3]);
         let size = self.rng.pick(&[4, 8, 20, 40]) * MIB;
         let pool = if self.rng.chance(700) { self.any_pool() } else { None };
-        let demand = Demand {
-            count: copies,
-            size: Size { volume: size, whole: size, data: 0 },
-            origin: Origin::Operator,
-            pool: pool
-                .as_deref()
-                .map_or(PoolChoice::Like { used: Vec::new(), needs_pool: false }, PoolChoice::Named),
-            staying: Vec::new(),
-            leaving: None,
-            near: None,
-            failures: BTreeMap::new(),
-        };
+        let each = Size { volume: size, whole: size, data: 0 };
+        let demand = Demand::of_new_volume(copies, each, PoolChoice::named_or_any(pool.as_deref()));
         let places = place(&Ledger::new(&self.state, &self.rooms()), &demand).places;
         places.iter().try_for_each(|place| self.check_open(place))?;
         let least = if self.rng.chance(500) { 1 } else { copies };

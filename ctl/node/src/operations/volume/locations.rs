@@ -109,7 +109,7 @@ pub(crate) fn heir(
         } else {
             None
         };
-        state.check_open(new, location.as_ref().and_then(Location::pool))?;
+        state.check_open_at(new, location.as_ref())?;
         if let Some(Location::Disk(path)) = location {
             heir.disks.push((volume.id, path));
         }
@@ -134,7 +134,7 @@ pub(crate) fn of_new(
     let mut locations = BTreeMap::new();
     for &node in nodes {
         let location = named_for(wanted, state, node).location(state, node, None)?;
-        state.check_open(node, location.as_ref().and_then(Location::pool))?;
+        state.check_open_at(node, location.as_ref())?;
         locations.extend(location.map(|location| (node, location)));
     }
     Ok(locations)

@@ -1,11 +1,10 @@
 //! Asks the planner for the nodes of a new volume.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::planner::{Demand, Ledger, Origin, PoolChoice, Rooms, Size, place};
+use blkrepl_cluster::planner::{Demand, Ledger, PoolChoice, Rooms, Size, place};
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX};
 use blkrepl_membership::cluster::lookup::{check_level, find_node};
@@ -75,16 +74,12 @@ impl Measured {
         pending.for_each(|volume| volume.book(state, &mut ledger));
         let mut nodes =
             wanted.disks.iter().map(|disk| find_node(state, &disk.node)).collect::<Result<Vec<_>, _>>()?;
-        let any = PoolChoice::Like { used: Vec::new(), needs_pool: false };
+        let size = Pending::new(wanted, Vec::new()).size;
+        let pool = PoolChoice::named_or_any(wanted.pool.as_deref());
         let demand = Demand {
-            count: copies - nodes.len(),
-            size: Pending::new(wanted, Vec::new()).size,
-            origin: Origin::Operator,
-            pool: wanted.pool.as_deref().map_or(any, PoolChoice::Named),
             staying: nodes.clone(),
-            leaving: None,
             near: wanted.near.as_deref().map(|host| node_near(state, host)).transpose()?.flatten(),
-            failures: BTreeMap::new(),
+            ..Demand::of_new_volume(copies - nodes.len(), size, pool)
         };
         let choice = place(&ledger, &demand);
         for (node, _) in choice.places {

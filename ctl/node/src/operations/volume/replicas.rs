@@ -166,7 +166,7 @@ pub(crate) async fn examine(
     let Placing { overwrite, as_file, named, leaves_pool, .. } = placing;
     let location =
         if as_file && !named.is_named() { None } else { named.location(state, on, Some(record.id))? };
-    state.check_open(on, location.as_ref().and_then(Location::pool))?;
+    state.check_open_at(on, location.as_ref())?;
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
     let mut new = NewVolume {

@@ -22,16 +22,7 @@ fn new_volumes_spread_their_replicas_and_their_primaries() {
     let rooms = b.facts().rooms.unwrap();
     let mut ledger = Ledger::new(&b.c.state, &rooms);
     let size = Size { volume: MIB, whole: MIB, data: 0 };
-    let demand = Demand {
-        count: 2,
-        size,
-        origin: Origin::Operator,
-        pool: PoolChoice::Directory,
-        staying: Vec::new(),
-        leaving: None,
-        near: None,
-        failures: BTreeMap::new(),
-    };
+    let demand = Demand::of_new_volume(2, size, PoolChoice::Directory);
     for _ in 0..12 {
         let places = place(&ledger, &demand).places;
         places.iter().for_each(|(node, _)| ledger.book(*node, None, size));
