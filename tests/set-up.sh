@@ -58,7 +58,6 @@ ocf-tester resource-agents
 crm crmsh
 pcs pcs
 wirefilter vde-wirefilter
-dpipe vdeplug
 rclone rclone
 openssl openssl
 pgrep procps
