@@ -17,7 +17,7 @@ use crate::schedules::ScheduleView;
 pub struct IntentView {
     /// The notification settings, with their secrets; `null`: notifications are off.
     pub notify: Option<Settings>,
-    /// The services that are not to run. They may still be stopping.
+    /// The services that are not to run. They may still be stopping. A job's stop is no wish, and does not count.
     pub stopped: Vec<String>,
     /// The exclusive volumes that are shared only until a live migration ends.
     pub shared_for_migration: Vec<String>,
@@ -98,7 +98,7 @@ impl IntentView {
                 .collect(),
             notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
             stopped: services()
-                .filter(|(_, service)| !service.enabled)
+                .filter(|(name, service)| !service.enabled && !state.jobs.has_stopped(name))
                 .map(|(name, _)| name.clone())
                 .collect(),
             shared_for_migration: shared.filter_map(|id| Some(state.volumes.get(id)?.name.clone())).collect(),

@@ -1,12 +1,15 @@
 //! Jobs, and the wishes of volumes, as a status shows them.
 
-use blkrepl_cluster::jobs::{End, Job};
+use blkrepl_cluster::jobs::{End, Job, Task};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
 use crate::table::{table, word};
 use crate::verify::date;
+
+/// What a job does that has not reported yet.
+pub const JUST_BEGUN: &str = "has just begun";
 
 /// The state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +34,10 @@ pub enum JobState {
 pub struct JobProgress {
     /// The job's number.
     pub id: u64,
-    /// The replicas, primaries and services that have to move; 0 until the leader has counted them.
+    /// The replicas, primaries and services that have to move; 0 until the leader has counted them. A job that
+    /// fills volumes has 100 parts.
     pub parts: usize,
-    /// Those of them that have moved.
+    /// Those of them that are done.
     pub parts_done: usize,
 }
 
@@ -52,6 +56,12 @@ pub struct JobView {
     pub begun: u64,
     /// The node that it drains, empties or removes, while that node exists.
     pub node: Option<String>,
+    /// The volumes that it fills.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// The services that it has stopped, and starts again when it ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<String>,
     /// `running`, `stuck`, `done`, `failed` or `cancelled`.
     pub state: JobState,
     /// What it does, what it waits for, or how it has ended.
@@ -74,12 +84,20 @@ impl JobView {
         let progress = &job.progress;
         let is_stuck = progress.obstacle.is_some() || progress.is_stalled;
         let (word, text, error) = match &job.end {
-            None if progress.text.is_empty() => (JobState::Running, "waits for the leader".into(), None),
+            None if progress.text.is_empty() => (JobState::Running, JUST_BEGUN.into(), None),
             None if is_stuck => (JobState::Stuck, progress.text.clone(), progress.obstacle.clone()),
             None => (JobState::Running, progress.text.clone(), None),
             Some(End::Done) => (JobState::Done, "is done".into(), None),
             Some(End::Failed(why)) => (JobState::Failed, why.text.clone(), Some(why.clone())),
             Some(End::Cancelled(why)) => (JobState::Cancelled, format!("was cancelled {why}"), None),
+        };
+        let (volumes, stopped) = match &job.order.task {
+            Task::Clone(id) => (Vec::from_iter(state.volumes.get(id).map(|it| it.name.clone())), Vec::new()),
+            Task::Import(import) if job.end.is_none() => {
+                (import.volumes.clone(), import.stopped.iter().cloned().collect())
+            }
+            Task::Import(import) => (import.volumes.clone(), Vec::new()),
+            _ => Default::default(),
         };
         Self {
             progress: JobProgress::of(job),
@@ -87,6 +105,8 @@ impl JobView {
             by: job.order.by.clone(),
             begun: job.order.time,
             node: job.order.task.node().and_then(|node| Some(state.nodes.get(&node)?.name.clone())),
+            volumes,
+            stopped,
             state: word,
             text,
             error,
@@ -110,6 +130,9 @@ pub fn list(jobs: &[JobView]) -> String {
         table(&["JOB", "STATE", "DONE", "BEGUN", "BY", "COMMAND"], &Vec::from_iter(jobs.iter().map(row)));
     let told = jobs.iter().filter(|job| !matches!(job.state, JobState::Done | JobState::Cancelled));
     out.extend(told.map(|job| format!("  job {}: {}\n", job.progress.id, job.text)));
+    for job in jobs.iter().filter(|job| !job.stopped.is_empty()) {
+        out += &format!("  job {} has stopped these services: {}\n", job.progress.id, job.stopped.join(", "));
+    }
     out
 }
 

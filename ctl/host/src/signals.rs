@@ -23,6 +23,19 @@ impl Interrupt {
         Ok(flag)
     }
 
+    /// As [`Self::install`], for a command that has a job. Such a command goes on without its terminal.
+    ///
+    /// # Errors
+    /// The handlers cannot be installed.
+    pub fn for_job() -> std::io::Result<Self> {
+        let flag = Self::default();
+        for signal in [SIGINT, SIGTERM] {
+            signal_hook::flag::register(signal, Arc::clone(&flag.0))?;
+        }
+        signal_hook::flag::register(SIGHUP, Arc::default())?;
+        Ok(flag)
+    }
+
     /// Lets signals end the process again.
     ///
     /// # Errors
@@ -77,14 +90,16 @@ impl Grace {
 pub struct CtrlC(Arc<AtomicBool>);
 
 impl CtrlC {
-    /// Begins to catch SIGINT.
+    /// Begins to catch SIGINT, unless it is ignored, as in a command that a script runs in the background.
     ///
     /// # Errors
     /// The handlers cannot be installed.
     pub fn catch() -> std::io::Result<Self> {
         let has_come = Arc::new(AtomicBool::new(false));
-        signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&has_come))?;
-        signal_hook::flag::register(SIGINT, Arc::clone(&has_come))?;
+        if !is_ignored(SIGINT) {
+            signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&has_come))?;
+            signal_hook::flag::register(SIGINT, Arc::clone(&has_come))?;
+        }
         Ok(Self(has_come))
     }
 
@@ -98,4 +113,11 @@ impl CtrlC {
     pub fn end_process(&self) {
         let _does_not_return = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
+}
+
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
 }

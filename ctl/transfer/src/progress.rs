@@ -17,6 +17,7 @@ pub struct Progress {
     what: String,
     size: u64,
     data_bytes: u64,
+    percent: u8,
     begun: Instant,
     due: Duration,
 }
@@ -24,7 +25,7 @@ pub struct Progress {
 impl Progress {
     /// `what` begins each line, such as `sending db@tue`. `size` is that of the volume.
     pub fn new(what: impl Into<String>, size: u64) -> Self {
-        Self { what: what.into(), size, data_bytes: 0, begun: Instant::now(), due: FIRST_DELAY }
+        Self { what: what.into(), size, data_bytes: 0, percent: 0, begun: Instant::now(), due: FIRST_DELAY }
     }
 
     /// Counts a run, and prints a line if one is due.
@@ -41,12 +42,17 @@ impl Progress {
         if matches!(run, Run::Data { .. }) {
             self.data_bytes += run.size();
         }
+        self.percent = (done.saturating_mul(100) / self.size.max(1)).min(100) as u8;
         let age = self.begun.elapsed();
         if age >= self.due {
             self.due = age + LINE_INTERVAL;
-            let percent = done.saturating_mul(100) / self.size.max(1);
-            console::err(format_args!("{}: {percent}% of the {whole}, {}", self.what, self.summary()));
+            console::err(format_args!("{}: {}% of the {whole}, {}", self.what, self.percent, self.summary()));
         }
+    }
+
+    /// What is being done, and the percentage of it that is done.
+    pub fn stage(&self) -> (&str, u8) {
+        (&self.what, self.percent)
     }
 
     /// The bytes of data so far. Zeroes do not count.

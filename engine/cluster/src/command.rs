@@ -20,7 +20,7 @@ use crate::state::fill::Fill;
 use crate::state::findings::HealthOp;
 use crate::state::grants::GrantOp;
 use crate::state::history::Report;
-use crate::state::jobs::JobOp;
+use crate::state::jobs::{JobOp, Task};
 use crate::state::labels::LabelOp;
 use crate::state::life::LifeOp;
 use crate::state::mirrors::MirrorOp;
@@ -538,6 +538,7 @@ impl ClusterOp {
                 | Self::Pool(PoolOp::RestoreAfter { .. })
                 | Self::Life(..)
         ) || matches!(self, Self::Placement(op) if op.describes_a_volume())
+            || matches!(self, Self::Job(JobOp::Begin(order)) if matches!(order.task, Task::Clone(_)))
     }
 
     /// True if the command may be part of a [batch](Self::Batch): many of its kind can be due at once, and it does not

@@ -179,6 +179,8 @@ fn rewrite(
     state.duties.retain(|node, _| *node == me);
     state.jobs.emptied.retain(|node| *node == me);
     state.jobs.end(|_| true, &End::Cancelled("by the recovery of the cluster".into()));
+    // A clone whose volume is left goes on without its record.
+    state.jobs.clones.clear();
     state.written.values_mut().for_each(|counts| counts.retain(|node, _| *node == me));
     state.written.retain(|_, counts| !counts.is_empty());
     state.invitations.clear();

@@ -146,8 +146,6 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
             lies_on(fleet, name, &["n1", "n3"])?;
         }
         outrun(fleet, "rebalance", &json!({"op": "rebalance"}))?;
-        // The job has left out the volumes that the leader's death has taken out of sync.
-        must(fleet, "n3", "rebalance")?;
         let status = fleet.status("n3")?;
         let on_n2 = status.volumes.iter().filter(|it| it.name != "db" && it.replica("n2").is_ok());
         ensure!(on_n2.count() > 0, "n2 has got no replica");

@@ -12,7 +12,7 @@ use super::listed;
 use super::mirrors::{self, is_standby, mirror_of};
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::devices::DeviceTrouble;
-use crate::jobs::JobState;
+use crate::jobs::{JobState, JobView};
 use crate::paths::{PathState, PathView};
 use crate::services::{InstanceView, ServiceState, ServiceView};
 use crate::storage::StorageView;
@@ -169,7 +169,10 @@ impl Judge<'_> {
 
     /// One finding for all jobs in a state, with the first of them in full.
     fn jobs(&mut self, state: JobState, kind: K) {
-        let mut jobs = self.status.jobs.iter().filter(|job| job.state == state);
+        // A volume that is being filled has a finding of its own.
+        let counts =
+            |job: &&JobView| job.state == state && (state == JobState::Stuck || job.volumes.is_empty());
+        let mut jobs = self.status.jobs.iter().filter(counts);
         let Some(first) = jobs.next() else { return };
         let id = first.progress.id;
         let (mut text, advice) = if state == JobState::Stuck {

@@ -13,13 +13,13 @@ const BAR_WIDTH: usize = 16;
 const ERASE: &str = "\r\x1b[K";
 
 #[derive(Default)]
-pub(super) struct Bar {
+pub(crate) struct Bar {
     lines: ProgressLine,
     is_drawn: bool,
 }
 
 impl Bar {
-    pub(super) fn show(&mut self, step: &Done) {
+    pub(crate) fn show(&mut self, step: &Done) {
         let can_draw =
             io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|term| term != "dumb");
         let Some(job) = step.job.filter(|job| can_draw && job.parts > 0) else {

@@ -240,6 +240,8 @@ routes! { |r, cluster, ops, historian, runner|
     Jobs => Ok(jobs::record::list(&cluster.state())),
     JobWatch => jobs::record::watch(runner, r.job).await,
     JobCancel => jobs::record::cancel(runner, r).await,
+    JobBegin => jobs::imports::begin(runner, r).await,
+    JobReport => jobs::imports::report(runner, r).await,
     ReplicaAdd => retried(cluster, &r.volume, || replicas::add(ops, r)).await,
     ReplicaRemove => replicas::remove(ops, r).await,
     VolumeDelete => retried(cluster, &r.volume, || retire::delete(ops, r)).await,

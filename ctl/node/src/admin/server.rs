@@ -32,7 +32,7 @@ use tokio::task::AbortHandle;
 
 use super::audit::{Audit, AuditEntry, Sender, describe};
 use super::watch::Watcher;
-use crate::jobs;
+use crate::operations::order::ordered_by;
 
 /// Limit of concurrent connections of operators.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
@@ -305,7 +305,7 @@ impl AdminServer {
             Sender::Remote(..) => Some(self.audit.begin(sender, None, request)),
         };
         let user = entry.as_ref().map(AuditEntry::user).unwrap_or_default();
-        let reply = meant.holds_in(jobs::ordered_by(user, self.api.handle(request.clone()))).await;
+        let reply = meant.holds_in(ordered_by(user, self.api.handle(request.clone()))).await;
         entry.into_iter().for_each(|entry| entry.end(&reply));
         busy.store(false, Ordering::Relaxed);
         match request.policy() {

@@ -9,17 +9,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use blkrepl_api::jobs::JobProgress;
+use blkrepl_api::jobs::{JUST_BEGUN, JobProgress};
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::jobs::{Awaited, End, Job, JobOp, Order, Progress, Task};
+use blkrepl_cluster::jobs::{Awaited, End, Job, JobOp, Progress, Task};
 use blkrepl_cluster::planner::{Decision, Planner, Step};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_host::sync::lock;
-use blkrepl_membership::events::wall_seconds;
 use tokio::time::timeout;
 
 use super::JobRunner;
+use crate::operations::order::begin_job;
 use crate::operations::outcome::done;
 use crate::operations::status::partial_status;
 use crate::operations::volume::replicas::how_far;
@@ -30,20 +30,6 @@ const NEWS_TIMEOUT: Duration = Duration::from_millis(500);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that comes later than this after the last one is a new command, if the job was cancelled meanwhile.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(2);
-
-tokio::task_local! {
-    static USER: String;
-}
-
-/// Runs a request of a user or client, whose name the job of that request records.
-pub(crate) async fn ordered_by<T>(user: String, work: impl Future<Output = T>) -> T {
-    USER.scope(user, work).await
-}
-
-/// The user or client of the present request.
-pub(super) fn user() -> String {
-    USER.try_with(Clone::clone).unwrap_or_default()
-}
 
 /// What a command has to do with its job.
 enum Attendance {
@@ -98,7 +84,7 @@ impl JobRunner {
         });
         // A command that is typed again gets a new job, if the old one is held up. Its obstacle may be gone.
         let other = || {
-            state.jobs.running().find(|job| job.order.command == command && job.progress.obstacle.is_none())
+            state.jobs.moving().find(|job| job.order.command == command && job.progress.obstacle.is_none())
         };
         match own.map(|(_, job)| job).or_else(other) {
             Some(job) => self.attend(command, job.id).await.map(Some),
@@ -111,10 +97,9 @@ impl JobRunner {
         if self.cluster.state().level < Level::JOBS {
             return self.work(command, task).await;
         }
-        let order = Order { task, command: command.into(), by: user(), time: wall_seconds() };
-        self.cluster.submit(ClusterOp::Job(JobOp::Begin(Box::new(order)))).await?;
+        self.cluster.submit(begin_job(task, command.into())).await?;
         let state = self.cluster.state();
-        let job = state.jobs.all.iter().rfind(|job| job.order.command == command);
+        let job = state.jobs.listed().into_iter().rfind(|job| job.order.command == command);
         let job =
             job.ok_or_else(|| RefusalKind::Overtaken.with("its job has ended already; repeat the command"))?;
         // At once, so that Ctrl-C can cancel it.
@@ -179,7 +164,7 @@ impl JobRunner {
                     ServiceView::of(&state, name, service).sentence()
                 })
             }
-            _ if progress.text.is_empty() => "waits for the leader".into(),
+            _ if progress.text.is_empty() => JUST_BEGUN.into(),
             _ => progress.text.clone(),
         }
     }

@@ -5,12 +5,14 @@
 //! facts, steps           asks the nodes what the planner needs to know; takes one step
 //! attend                 begins the job of a command, and tells the command how far the job is
 //! drain, remove, moves   the checks before each kind of job, and the answer after it
+//! imports                the jobs whose commands do the work themselves
 //! record                 `job list`, `job watch` and `job cancel`
 //! ```
 
 mod attend;
 pub(crate) mod drain;
 mod facts;
+pub(crate) mod imports;
 pub(crate) mod moves;
 pub(crate) mod record;
 pub(crate) mod remove;
@@ -23,7 +25,6 @@ use std::time::{Duration, Instant};
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::events::EventLog;
 
-pub(crate) use self::attend::ordered_by;
 use crate::operations::Operations;
 
 /// The parts of the node that jobs use.

@@ -7,10 +7,12 @@ use blkrepl_cluster::jobs::{End, JobOp, Task};
 use blkrepl_cluster::{ClusterOp, ClusterState};
 
 use super::JobRunner;
-use super::attend::{find, outcome, user};
+use super::attend::{find, outcome};
+use crate::operations::clone;
+use crate::operations::order::user;
 
 pub(crate) fn list(state: &ClusterState) -> Vec<JobView> {
-    state.jobs.all.iter().map(|job| JobView::of(state, job)).collect()
+    state.jobs.listed().into_iter().map(|job| JobView::of(state, job)).collect()
 }
 
 /// Waits a moment for a job. A job that is held up goes on, because its command is not the one that watches.
@@ -43,8 +45,26 @@ pub(crate) async fn cancel(runner: &JobRunner, request: &JobCancel) -> Result<Do
     }
     let mut text = format!("job {id} is cancelled");
     let moves = state.volumes.values().filter(|volume| volume.relocation.is_some()).count();
-    if moves > 0 && !matches!(job.order.task, Task::Drain(_)) {
-        text += &format!("; the moves of replicas that have begun ({moves}) end by themselves");
+    match &job.order.task {
+        Task::Clone(id) => {
+            if let Some(volume) = state.volumes.get(id).filter(|volume| volume.unfinished().is_some()) {
+                clone::job::tidy(&runner.ops, *id).await;
+                text += &format!("; `blkrepl volume delete {}` removes the unfinished volume", volume.name);
+            }
+        }
+        Task::Import(import) => {
+            text += "; if its command still runs, that ends within seconds, and tells what is left";
+            if let Some(snapshot) = &import.snapshot
+                && let Err(why) = runner.delete_snapshot(snapshot).await
+            {
+                text += &format!(". Its snapshot {} stays: {why}", snapshot.name);
+            }
+        }
+        Task::Drain(_) => {}
+        _ if moves > 0 => {
+            text += &format!("; the moves of replicas that have begun ({moves}) end by themselves")
+        }
+        _ => {}
     }
     if let Some(node) = job.order.task.node().filter(|node| !state.does_full_part(*node)) {
         text += &format!("; {0} serves nothing new until `blkrepl node undrain {0}`", state.node_label(node));

@@ -102,14 +102,14 @@ pub(crate) async fn run(runner: Arc<JobRunner>) {
             }
             runner.act(&mut planner, &state, &decision).await;
         }
-        let has_jobs = state.jobs.running().next().is_some();
+        let has_jobs = state.jobs.moving().next().is_some();
         let pause = decision.pause.unwrap_or(if has_jobs { JOB_INTERVAL } else { IDLE_INTERVAL });
         if needs.is_some() {
             sleep(PAUSE_MIN).await;
         }
         // A job goes on as soon as a replica is in sync. Repairs can wait for the clock, whatever else happens.
         let is_news =
-            |now: &Arc<ClusterState>| now.applied != state.applied && now.jobs.running().next().is_some();
+            |now: &Arc<ClusterState>| now.applied != state.applied && now.jobs.moving().next().is_some();
         if matches!(timeout(pause, states.wait_for(is_news)).await, Ok(Err(_))) {
             return;
         }

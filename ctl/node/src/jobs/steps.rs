@@ -72,6 +72,7 @@ impl Steps {
             Step::Commit(_, op) => {
                 replicas::is_overtaken(cluster, (**op).clone()).await.map(drop).map_err(failed)
             }
+            Step::DeleteSnapshot(_, own) => self.runner.delete_snapshot(own).await.map_err(failed),
             Step::Add(new) => self.add(step, record(&new.volume), new).await,
             Step::HandOver { volume, to } => {
                 let Some(primary) = record(volume).primary else { return Ok(()) };

@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
+pub(crate) mod order;
 pub(crate) mod outcome;
 pub(crate) mod pools;
 pub(crate) mod reload;

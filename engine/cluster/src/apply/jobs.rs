@@ -5,7 +5,7 @@ use blkrepl_core::types::NodeId;
 use super::volumes::check_data_node;
 use crate::level::Level;
 use crate::refused::Refused;
-use crate::state::jobs::{End, Job, JobOp, Order, Progress, RUNNING_MAX, Task};
+use crate::state::jobs::{End, Job, JobOp, Order, RUNNING_MAX, Task};
 use crate::state::{ClusterState, Duty};
 
 pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> {
@@ -15,9 +15,14 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
     match op {
         JobOp::Begin(order) => begin(state, *order)?,
         JobOp::Report(id, progress) => {
-            if let Some(job) = state.jobs.all.iter_mut().find(|job| job.id == id && job.end.is_none()) {
-                job.parts = job.parts.max(progress.left);
-                job.progress = *progress;
+            if let Some(job) = find_running(state, id) {
+                job.advance(*progress);
+            }
+        }
+        JobOp::Beat(id, progress) => {
+            if let Some(job) = find_running(state, id) {
+                job.reports += 1;
+                job.advance(*progress);
             }
         }
         JobOp::End(id, end) => state.jobs.end(|job| job.id == id, &end),
@@ -28,6 +33,10 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
         }
     }
     Ok(())
+}
+
+fn find_running(state: &mut ClusterState, id: u64) -> Option<&mut Job> {
+    state.jobs.all.iter_mut().find(|job| job.id == id && job.end.is_none())
 }
 
 fn check_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
@@ -62,13 +71,14 @@ fn begin(state: &mut ClusterState, order: Order) -> Result<(), Refused> {
             "job {id}, `{command}`, works on that node; wait for it with `blkrepl job watch {id}`, or cancel it"
         )));
     }
-    if state.jobs.running().filter(|job| !is_superseded(job)).count() >= RUNNING_MAX {
+    if state.jobs.moving().filter(|job| !is_superseded(job)).count() >= RUNNING_MAX {
         return Err(Refused::maximum(RUNNING_MAX, "running jobs"));
     }
     let id = state.jobs.last_id + 1;
     state.jobs.end(is_superseded, &End::Cancelled(format!("in favour of job {id}")));
     state.jobs.last_id = id;
-    state.jobs.all.push(Job { id, order, parts: 0, progress: Progress::default(), end: None });
+    let job = Job::new(state, id, order);
+    state.jobs.all.push(job);
     Ok(())
 }
 

@@ -3,9 +3,11 @@
 use blkrepl_core::types::{Member, VolumeId};
 
 use super::clients::find;
+use super::fill_jobs;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::fill::CopyJob;
+use crate::state::jobs::End;
 use crate::state::life::LifeOp;
 use crate::state::security::ClientRole;
 use crate::state::services::record::short_line;
@@ -36,6 +38,11 @@ pub(super) fn apply(state: &mut ClusterState, volume: VolumeId, op: LifeOp) -> R
             if let Some(job) = find(state, volume)?.fill.as_mut().and_then(|fill| fill.job.as_mut()) {
                 job.failure.get_or_insert_with(|| "the volume was to be deleted".into());
             }
+            fill_jobs::give_up_clone(
+                state,
+                volume,
+                &End::Cancelled("because its volume was to be deleted".into()),
+            );
         }
     }
     Ok(())

@@ -9,6 +9,7 @@
 mod backups;
 mod clients;
 mod fill;
+mod fill_jobs;
 mod findings;
 mod grants;
 mod history;
@@ -50,6 +51,7 @@ use crate::command::{Applied, ClusterOp, Command, Leadership};
 use crate::level::Level;
 use crate::notify;
 use crate::refused::Refused;
+use crate::state::jobs::JobOp;
 use crate::state::security::SecurityOp;
 use crate::state::{ClusterState, FIRST_VOLUMES_MAX, Invitation};
 use tidy::Earlier;
@@ -193,7 +195,15 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Share { volume, shared } => clients::share(state, volume, shared),
         ClusterOp::Grant { volume, op } => grants::apply(state, index, volume, op),
         ClusterOp::Placement(op) => placement::apply(state, index, op),
-        ClusterOp::Job(op) => jobs::apply(state, op).map(|()| None),
+        ClusterOp::Job(JobOp::Begin(order)) if order.task.fills() => {
+            fill_jobs::begin(state, index, *order).map(|()| None)
+        }
+        ClusterOp::Job(op) => {
+            if let JobOp::End(id, end) = &op {
+                fill_jobs::wind_up(state, *id, end);
+            }
+            jobs::apply(state, op).map(|()| None)
+        }
         ClusterOp::Life(volume, op) => life::apply(state, volume, op).map(|()| None),
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),

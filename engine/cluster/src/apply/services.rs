@@ -27,7 +27,10 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
     match op {
         ServiceOp::Create { name, spec, enabled } => create(state, name, *spec, enabled)?,
         ServiceOp::Update { name, spec } => update(state, &name, *spec)?,
-        ServiceOp::Delete { name } => delete(state, &name)?,
+        ServiceOp::Delete { name } => {
+            delete(state, &name)?;
+            state.jobs.release_service(&name);
+        }
         ServiceOp::Enable { name, enabled } => {
             state.services.check_no_maintenance()?;
             let parts = find_parts(state, &name)?;
@@ -36,6 +39,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
                 part.enabled = enabled;
                 part.stranded = false;
             });
+            state.jobs.release_service(&name);
         }
         ServiceOp::Pause { name, paused } => {
             // From `Level::REJOINING` on, a service may be paused while it starts, so that the start timeout does not

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_core::types::VolumeId;
 
-use super::{pools, results, wishes, written};
+use super::{fill_jobs, pools, results, wishes, written};
 use crate::level::Level;
 use crate::service::Service;
 use crate::shared::Shared;
@@ -65,6 +65,7 @@ impl Earlier {
         for volume in touched {
             if state.level >= Level::JOBS {
                 self.follow_wish(state, volume);
+                fill_jobs::follow_clone(state, volume);
             }
             if !state.volumes.contains_key(&volume) {
                 state.backups.remove(&volume);

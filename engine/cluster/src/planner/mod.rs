@@ -7,10 +7,11 @@
 //! outlook    a job's whole plan, and a dry run  members    which replica can go, and who takes over
 //! step       what the runner is asked to do     round      one decision while it is made
 //! repair     brings a volume to its wish        verdict    what becomes of a job
-//! moving, nodes, services                       the steps of each kind of job
+//! imports, moving, nodes, services              the steps of each kind of job
 //! ```
 
 mod facts;
+mod imports;
 mod layout;
 mod ledger;
 mod members;
@@ -34,6 +35,7 @@ use std::time::Duration;
 use blkrepl_core::types::VolumeId;
 
 pub use self::facts::{Condition, Facts, Needs, Place, Room, Rooms, VolumeFacts};
+use self::imports::Watch;
 pub use self::layout::Move;
 pub use self::ledger::{Ledger, Origin, Size, reserve};
 pub use self::memory::Obstacle;
@@ -48,7 +50,7 @@ use self::verdict::Verdict;
 use crate::state::ClusterState;
 use crate::state::jobs::{Awaited, End, Job, JobOp, Progress, Task};
 
-/// The time between two decisions while a job runs, and while only volumes are watched.
+/// The time between two decisions while a job moves something, and while volumes or commands are only watched.
 const JOB_INTERVAL: Duration = Duration::from_millis(500);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 /// A job reports an obstacle that may pass only after this time.
@@ -73,6 +75,7 @@ pub struct Planner {
 #[derive(Clone, Debug, Default)]
 struct Work {
     plan: Plan,
+    watch: Watch,
     progress: Progress,
     /// When the progress has last changed.
     changed: Duration,
@@ -92,10 +95,9 @@ impl Planner {
     }
 
     fn differing(&self, state: &ClusterState, inspector: &Inspector<'_>) -> BTreeSet<VolumeId> {
-        let all = state.volumes.values().filter(|volume| inspector.differs(volume));
-        all.filter(|volume| !self.is_guest || state.replacement(volume).is_some())
-            .map(|volume| volume.id)
-            .collect()
+        let mut all = inspector.differing();
+        all.retain(|id| !self.is_guest || state.replacement(&state.volumes[id]).is_some());
+        all
     }
 
     /// The facts that [`Self::next`] needs; `None` if it would have nothing to decide.
@@ -116,7 +118,7 @@ impl Planner {
         let jobs = self.jobs_of(state);
         self.memory.observe(state, facts, now);
         self.jobs.retain(|id, _| jobs.iter().any(|job| job.id == *id));
-        if jobs.iter().any(|job| !self.jobs.contains_key(&job.id)) {
+        if jobs.iter().any(|job| !job.order.task.fills() && !self.jobs.contains_key(&job.id)) {
             self.memory.forgive_all();
         }
         let mut round = Round::new(state, facts, &mut self.memory, now);
@@ -130,11 +132,12 @@ impl Planner {
         }
         let Round { mut decision, lacks, watched, .. } = round;
         let has_work = !decision.steps.is_empty() || lacks != Needs::default();
-        decision.pause = match (jobs.is_empty(), differing.is_empty()) {
-            _ if has_work => Some(Duration::ZERO),
-            (false, _) => Some(JOB_INTERVAL),
-            (true, false) => Some(REPAIR_INTERVAL),
-            (true, true) => None,
+        decision.pause = if has_work {
+            Some(Duration::ZERO)
+        } else if jobs.iter().any(|job| !job.order.task.fills()) {
+            Some(JOB_INTERVAL)
+        } else {
+            (!jobs.is_empty() || !differing.is_empty()).then_some(REPAIR_INTERVAL)
         };
         self.lacks = lacks;
         self.watched = watched;
@@ -151,8 +154,11 @@ impl Planner {
                 | Step::Remove { volume, .. },
                 _,
             ) => Subject::Volume(*volume),
-            (Step::Commit(job, _), _) => Subject::Job(*job),
+            (Step::Commit(job, _) | Step::DeleteSnapshot(job, _), _) => Subject::Job(*job),
         };
+        if let (Step::DeleteSnapshot(job, _), Ok(())) = (step, &result) {
+            self.jobs.entry(*job).and_modify(|work| work.watch.is_snapshot_gone = true);
+        }
         match result {
             Ok(()) => self.memory.forgive(subject),
             Err(Failure::OfNode(obstacle) | Failure::Other(obstacle)) => {
@@ -166,14 +172,25 @@ impl Work {
     /// Takes the next steps of a job, and reports what has changed.
     fn advance(&mut self, round: &mut Round<'_>, job: &Job) {
         let now = round.now;
+        if job.order.task.fills() && self.watch.hears(job, now) {
+            self.progress = job.progress.clone();
+            self.held = None;
+            return;
+        }
+        // Also while the job is held up, or the planner would forget which of them make no progress.
+        let fallen_out = round.fallen_out(job);
+        round.watched.extend(fallen_out.iter().map(|volume| volume.id));
         if self.held.is_none_or(|(_, retry)| retry <= now) {
             let (left, verdict) = match &job.order.task {
                 Task::Drain(node) => round.drain(job.id, *node),
                 Task::Remove(removal) => round.remove_node(job.id, removal),
-                task => round.move_replicas(task, &mut self.plan),
+                Task::Import(import) => (job.progress.left, round.conclude(job.id, import, &self.watch)),
+                _ => round.move_replicas(job, &mut self.plan),
             };
             if verdict == Verdict::Done {
-                return round.decision.reports.push(JobOp::End(job.id, End::Done));
+                let end =
+                    job.order.task.import().map_or(End::Done, |import| imports::end_of(round.state, import));
+                return round.decision.reports.push(JobOp::End(job.id, end));
             }
             self.follow(round, left, verdict);
         }
@@ -203,6 +220,8 @@ impl Work {
                 self.held = None;
                 new.is_stalled = match awaited {
                     Some(Awaited::Replica(volume, node)) => round.memory.is_stalled(volume, node),
+                    // A clone that makes no progress is given up by its primary.
+                    Some(Awaited::Clone(_)) => false,
                     _ => text == old.text && (old.is_stalled || now >= self.changed + WAIT_TIMEOUT),
                 };
                 new.text = text;

@@ -17,7 +17,7 @@ use super::step::{Addition, Purpose, Step};
 use super::verdict::Verdict;
 use crate::refusal::RefusalKind;
 use crate::state::VolumeRecord;
-use crate::state::jobs::Task;
+use crate::state::jobs::{Awaited, Job, Task};
 
 /// What is left of a job's plan.
 #[derive(Clone, Debug, Default)]
@@ -48,10 +48,14 @@ impl<'a> Round<'a> {
     }
 
     /// Returns how many parts are left, and what the job does.
-    pub(super) fn move_replicas(&mut self, task: &Task, plan: &mut Plan) -> (usize, Verdict) {
+    pub(super) fn move_replicas(&mut self, job: &Job, plan: &mut Plan) -> (usize, Verdict) {
+        let task = &job.order.task;
         let mut stands = self.under_way(task);
         let is_idle = are_all_held(&stands);
         if plan.moves.is_empty() && plan.primaries.is_empty() && (is_idle || !plan.was_made) {
+            if is_idle && let Some(verdict) = self.await_recovery(job) {
+                return (stands.len().max(1), verdict);
+            }
             match self.plan_again(task, plan, &mut stands) {
                 Some(verdict) if is_idle => return (stands.len(), verdict),
                 _ => {}
@@ -89,6 +93,37 @@ impl<'a> Round<'a> {
             }
         }
         stands
+    }
+
+    /// The volumes that have fallen out of sync since a rebalance began, as after a node's restart.
+    pub(super) fn fallen_out(&self, job: &Job) -> Vec<&'a VolumeRecord> {
+        let state = self.state;
+        if !matches!(job.order.task, Task::Rebalance { .. }) {
+            return Vec::new();
+        }
+        let has_fallen_out = |volume: &&VolumeRecord| {
+            !state.is_settled(volume)
+                && !volume.demoted
+                && state.replacement(volume).is_none()
+                && !job.left_out.contains(&volume.id)
+        };
+        state.volumes.values().filter(has_fallen_out).collect()
+    }
+
+    /// A rebalance waits for these volumes while they recover. Otherwise it would end with uneven nodes.
+    fn await_recovery(&self, job: &Job) -> Option<Verdict> {
+        self.fallen_out(job).into_iter().find_map(|volume| {
+            let text = format!("volume {} has to get in sync again", volume.name);
+            if self.facts_of(volume).is_none() {
+                return Some(Verdict::Acts(text));
+            }
+            let recovers = |node: &NodeId| {
+                matches!(self.condition(volume, *node), Some(Condition::Behind { .. } | Condition::Queued))
+                    && !self.memory.is_stalled(volume.id, *node)
+            };
+            let node = volume.nodes().find(recovers)?;
+            Some(Verdict::Awaits(text, Some(Awaited::Replica(volume.id, node))))
+        })
     }
 
     fn ask_for_plan(&mut self) -> Verdict {

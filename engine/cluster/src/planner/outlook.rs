@@ -57,7 +57,7 @@ impl Outlook {
                 outlook.obstacle = no_place(state, &homeless);
             }
             Task::Rebalance { only_primaries } => outlook.rebalance(&mut layout, *only_primaries),
-            Task::Drain(_) | Task::Remove(_) => {}
+            Task::Drain(_) | Task::Remove(_) | Task::Clone(_) | Task::Import(_) => {}
         }
         let zones = |volume: &VolumeRecord| -> BTreeSet<&str> {
             if mutated(Mutation::L7) {

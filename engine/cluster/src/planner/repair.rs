@@ -3,11 +3,11 @@
 //! A replacement always adds the new replica first. Whichever replica goes afterwards, the copies in sync do not fall
 //! below the wish [L1].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
-use blkrepl_core::types::NodeId;
+use blkrepl_core::types::{NodeId, VolumeId};
 
 use super::facts::Condition;
 use super::layout::has_own_disk;
@@ -50,13 +50,20 @@ impl<'a> Inspector<'a> {
         Self { state, zones }
     }
 
-    pub(super) fn differs(&self, volume: &VolumeRecord) -> bool {
+    /// The volumes that differ. This runs after each change of an idle cluster, so it looks nothing up for a volume
+    /// that is whole.
+    pub(super) fn differing(&self) -> BTreeSet<VolumeId> {
+        let state = self.state;
+        let rebuilt = state.pools.rebuilds.iter().filter(|(_, it)| it.under_way.is_some()).map(|(id, _)| *id);
+        let others = state.volumes.values().filter(|volume| self.differs(volume)).map(|volume| volume.id);
+        rebuilt.filter(|id| state.volumes.contains_key(id)).chain(others).collect()
+    }
+
+    fn differs(&self, volume: &VolumeRecord) -> bool {
         let state = self.state;
         volume.relocation.is_some()
             || volume.wish.as_ref().is_some_and(|wish| volume.replicas.len() < wish.copies)
-            || state.pools.rebuilds.get(&volume.id).is_some_and(|rebuild| {
-                rebuild.under_way.is_some() || volume.in_sync.len() < volume.replicas.len()
-            })
+            || volume.in_sync.len() < volume.replicas.len() && state.pools.rebuilds.contains_key(&volume.id)
             || self.crowded(volume).next().is_some()
     }
 
@@ -86,7 +93,7 @@ impl Round<'_> {
     pub(super) fn tend(&mut self, inspector: &Inspector<'_>, volume: &VolumeRecord) {
         let state = self.state;
         let replacement = state.replacement(volume);
-        let is_wanted = replacement.is_some() && state.jobs.running().next().is_some();
+        let is_wanted = replacement.is_some() && state.jobs.moving().next().is_some();
         let stand = if state.services.maintenance.is_some() && !is_wanted {
             Some(Stand::Held(Refusal::failed("maintenance mode is on").into()))
         } else if self.facts_of(volume).is_none() {
@@ -181,7 +188,7 @@ impl Round<'_> {
             has_own_disk(self.state, self.facts, volume, *node)
                 || self.state.node_of_writer(volume) == Some(*node)
         };
-        let has_moves = self.state.jobs.running().any(|job| !matches!(job.order.task, Task::Drain(_)));
+        let has_moves = self.state.jobs.moving().any(|job| !matches!(job.order.task, Task::Drain(_)));
         let moves =
             Vec::from_iter(inspector.crowded(volume).filter(|node| !is_bound(node)).map(Purpose::Move));
         if !moves.is_empty() {

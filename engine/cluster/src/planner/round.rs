@@ -110,7 +110,7 @@ impl<'a> Round<'a> {
             Step::Remove { node, .. } => {
                 format!("volume {name} loses its replica on {}", self.state.node_label(*node))
             }
-            Step::Commit(..) => String::new(),
+            Step::Commit(..) | Step::DeleteSnapshot(..) => String::new(),
         };
         if self.may_step(volume) {
             self.stepped.insert(volume.id);

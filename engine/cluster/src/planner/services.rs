@@ -43,10 +43,15 @@ impl ClusterState {
 impl Round<'_> {
     /// Commits a command for a job, unless its last one has just failed.
     pub(super) fn commit(&mut self, job: u64, op: ClusterOp, text: String) -> Verdict {
+        self.take_for(job, Step::Commit(job, Box::new(op)), text)
+    }
+
+    /// Takes a step of a job that concerns no volume, unless its last one has just failed.
+    pub(super) fn take_for(&mut self, job: u64, step: Step, text: String) -> Verdict {
         if let Some(obstacle) = self.memory.pause(Subject::Job(job), self.now) {
             return Verdict::Held(obstacle.clone());
         }
-        self.decision.steps.push(Step::Commit(job, Box::new(op)));
+        self.decision.steps.push(step);
         Verdict::Acts(text)
     }
 

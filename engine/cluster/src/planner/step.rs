@@ -9,7 +9,7 @@ use super::ledger::whole_size;
 use super::memory::Obstacle;
 use crate::command::ClusterOp;
 use crate::level::Level;
-use crate::state::jobs::JobOp;
+use crate::state::jobs::{JobOp, OwnSnapshot};
 use crate::state::placement::PlacementOp;
 use crate::state::pools::{Location, PoolOp};
 use crate::state::{ClusterState, VolumeRecord};
@@ -37,6 +37,8 @@ pub enum Step {
     },
     /// Commits a command for the job with this id.
     Commit(u64, Box<ClusterOp>),
+    /// Deletes the snapshot of the job with this id.
+    DeleteSnapshot(u64, OwnSnapshot),
 }
 
 /// A new replica.
@@ -147,7 +149,7 @@ impl Step {
             Self::Add(Addition { volume, .. })
             | Self::HandOver { volume, .. }
             | Self::Remove { volume, .. } => Some(*volume),
-            Self::Commit(..) => None,
+            Self::Commit(..) | Self::DeleteSnapshot(..) => None,
         }
     }
 }
@@ -162,6 +164,8 @@ impl Decision {
         let has_lost_removal = then.jobs.removals().any(|(job, _)| has_ended(job.id));
         match step {
             Step::Commit(job, _) => !has_ended(*job),
+            // A new job may have made the snapshot anew.
+            Step::DeleteSnapshot(..) => now.jobs.last_id == then.jobs.last_id,
             _ if epoch(then) != epoch(now) || has_lost_removal => false,
             Step::Add(new) if !matches!(new.purpose, Purpose::Inherit(_)) => {
                 now.does_full_part(new.node) && !self.has_filled(new.node, then, now)

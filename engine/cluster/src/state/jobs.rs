@@ -1,4 +1,4 @@
-//! Jobs: long work that an operator has asked for, and that the leader carries out.
+//! Jobs: the records of long work that an operator has asked for.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,11 @@ use super::pools::Location;
 use crate::refusal::Refusal;
 use crate::refused::Refused;
 use crate::shared::Shared;
+use crate::shared_map::SharedMap;
 
-/// The most jobs that run at one time.
+/// The most jobs that the leader carries out at one time. Commands may work on as many again.
 pub const RUNNING_MAX: usize = 64;
-/// So many jobs that have ended stay on record.
+/// So many jobs that have ended stay on record, and as many again that have filled volumes.
 pub const ENDED_MAX: usize = 32;
 
 /// What a job is to achieve.
@@ -45,6 +46,30 @@ pub enum Task {
     },
     /// A node is no longer part of the cluster.
     Remove(Removal),
+    /// This new volume holds its copy. Its primary does the work.
+    Clone(VolumeId),
+    /// Volumes hold what a command copies into them. If the command ends early, the leader tidies up.
+    Import(Import),
+}
+
+/// The work of a command that fills volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// The names of the volumes, which need not exist yet.
+    pub volumes: Vec<String>,
+    /// The services that are stopped meanwhile. A service leaves the set when anything else stops or starts it.
+    pub stopped: BTreeSet<String>,
+    /// The snapshot that the command makes, of which the volumes are clones. It goes when the job ends.
+    pub snapshot: Option<OwnSnapshot>,
+}
+
+/// A snapshot that only a job needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnSnapshot {
+    /// The volumes that have it.
+    pub volumes: Vec<VolumeId>,
+    /// Its name.
+    pub name: String,
 }
 
 /// How a node leaves the cluster.
@@ -81,7 +106,22 @@ impl Task {
             Self::Drain(node) | Self::EmptyNode { node, .. } | Self::Remove(Removal { node, .. }) => {
                 Some(*node)
             }
-            Self::EmptyPool { .. } | Self::Rebalance { .. } => None,
+            Self::EmptyPool { .. } | Self::Rebalance { .. } | Self::Clone(_) | Self::Import(_) => None,
+        }
+    }
+
+    /// True if the task fills volumes. The others move replicas, primaries and services.
+    #[must_use]
+    pub fn fills(&self) -> bool {
+        matches!(self, Self::Clone(_) | Self::Import(_))
+    }
+
+    /// What a command does in this task, if anything.
+    #[must_use]
+    pub fn import(&self) -> Option<&Import> {
+        match self {
+            Self::Import(import) => Some(import),
+            _ => None,
         }
     }
 
@@ -93,7 +133,7 @@ impl Task {
             Self::EmptyPool { pool: name, nodes, .. } => {
                 pool == Some(name) && (nodes.is_empty() || nodes.contains(&node))
             }
-            Self::Drain(_) | Self::Rebalance { .. } => false,
+            Self::Drain(_) | Self::Rebalance { .. } | Self::Clone(_) | Self::Import(_) => false,
         }
     }
 }
@@ -106,13 +146,15 @@ pub enum Awaited {
     Replica(VolumeId, NodeId),
     /// This service has to stop or to start.
     Service(String),
+    /// The copy into this volume has to end.
+    Clone(VolumeId),
 }
 
 /// How far a job is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Progress {
-    /// The replicas, primaries and services that still have to move.
+    /// The replicas, primaries and services that still have to move; or the percentage that is still to be copied.
     pub left: usize,
     /// What the job does or waits for.
     pub text: String,
@@ -149,6 +191,12 @@ pub struct Job {
     pub progress: Progress,
     /// `None` while it runs.
     pub end: Option<End>,
+    /// In an import: how often its command has reported.
+    #[serde(default)]
+    pub reports: u64,
+    /// In a rebalance: the volumes that were not in sync when it began, and for which it does not wait.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_out: BTreeSet<VolumeId>,
 }
 
 /// What an operator has asked for.
@@ -164,12 +212,30 @@ pub struct Order {
     pub time: u64,
 }
 
+impl Job {
+    /// A job that begins in `state`.
+    pub(crate) fn new(state: &ClusterState, id: u64, order: Order) -> Self {
+        let mut left_out = BTreeSet::new();
+        if matches!(order.task, Task::Rebalance { .. }) {
+            left_out.extend(state.volumes.values().filter(|it| !state.is_settled(it)).map(|it| it.id));
+        }
+        Self { id, order, parts: 0, progress: Progress::default(), end: None, reports: 0, left_out }
+    }
+
+    pub(crate) fn advance(&mut self, progress: Progress) {
+        self.parts = if self.order.task.fills() { 100 } else { self.parts.max(progress.left) };
+        self.progress = progress;
+    }
+}
+
 /// The jobs of a cluster, and what lasts of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Jobs {
-    /// The jobs that run, and the last ones that have ended; oldest first.
+    /// The jobs that run, apart from clones, and the last ones that have ended.
     pub all: Shared<Vec<Job>>,
+    /// The clones that are being made. There may be thousands, and the planner has nothing to decide about them.
+    pub clones: SharedMap<VolumeId, Job>,
     /// The id of the newest job.
     pub last_id: u64,
     /// The drained nodes that get no replica, even if a command names them.
@@ -181,15 +247,48 @@ impl Jobs {
         *self == Self::default()
     }
 
-    /// The jobs that have not ended.
+    /// The jobs that have not ended, apart from clones.
     pub fn running(&self) -> impl Iterator<Item = &Job> {
         self.all.iter().filter(|job| job.end.is_none())
+    }
+
+    /// The running jobs that move replicas, primaries or services.
+    pub fn moving(&self) -> impl Iterator<Item = &Job> {
+        self.running().filter(|job| !job.order.task.fills())
+    }
+
+    /// All jobs on record, oldest first.
+    #[must_use]
+    pub fn listed(&self) -> Vec<&Job> {
+        let mut all = Vec::from_iter(self.all.iter().chain(self.clones.values()));
+        all.sort_by_key(|job| job.id);
+        all
     }
 
     /// The job with this id, while it is on record.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<&Job> {
-        self.all.iter().find(|job| job.id == id)
+        self.all.iter().chain(self.clones.values()).find(|job| job.id == id)
+    }
+
+    /// True if a job has stopped this service, and starts it again when it ends.
+    #[must_use]
+    pub fn has_stopped(&self, service: &str) -> bool {
+        self.running()
+            .filter_map(|job| job.order.task.import())
+            .any(|import| import.stopped.contains(service))
+    }
+
+    /// An operator or another job has stopped, started or deleted a service. So no earlier job starts it any more.
+    pub(crate) fn release_service(&mut self, name: &str) {
+        if !self.has_stopped(name) {
+            return;
+        }
+        for job in self.all.iter_mut() {
+            if let Task::Import(import) = &mut job.order.task {
+                import.stopped.remove(name);
+            }
+        }
     }
 
     /// The removals of nodes that are under way.
@@ -200,21 +299,24 @@ impl Jobs {
         })
     }
 
-    /// Ends the running jobs that `which` selects.
+    /// Ends the [running](Self::running) jobs that `which` selects.
     pub fn end(&mut self, which: impl Fn(&Job) -> bool, end: &End) {
-        if !self.running().any(&which) {
-            return;
+        for job in Vec::from_iter(self.running().filter(|job| which(job)).cloned()) {
+            self.all.retain(|other| other.id != job.id);
+            self.file(job, end.clone());
         }
-        let mut surplus =
-            self.all.iter().filter(|job| job.end.is_some()).count().saturating_sub(ENDED_MAX - 1);
-        self.all.retain(|job| {
-            let goes = surplus > 0 && job.end.is_some();
-            surplus -= usize::from(goes);
-            !goes
-        });
-        for job in self.all.iter_mut().filter(|job| job.end.is_none() && which(job)) {
-            job.end = Some(end.clone());
+    }
+
+    /// Keeps the record of a job that has ended. A hundred clones must not push out the end of a node's removal.
+    pub(crate) fn file(&mut self, job: Job, end: End) {
+        let is_alike =
+            |other: &Job| other.end.is_some() && other.order.task.fills() == job.order.task.fills();
+        if self.all.iter().filter(|other| is_alike(other)).count() >= ENDED_MAX
+            && let Some(oldest) = self.all.iter().position(is_alike)
+        {
+            self.all.remove(oldest);
         }
+        self.all.push(Job { end: Some(end), ..job });
     }
 }
 
@@ -255,7 +357,7 @@ impl ClusterState {
     pub fn with_job(&self, task: Task) -> Self {
         let mut copy = self.clone();
         let order = Order { task, command: String::new(), by: String::new(), time: 0 };
-        copy.jobs.all.push(Job { id: 0, order, parts: 0, progress: Progress::default(), end: None });
+        copy.jobs.all.push(Job::new(self, 0, order));
         copy
     }
 }
@@ -267,7 +369,9 @@ pub enum JobOp {
     Begin(Box<Order>),
     /// Records how far a job is. Has no effect on a job that has ended.
     Report(u64, Box<Progress>),
-    /// Ends a job. Has no effect on a job that has ended.
+    /// As [`Self::Report`], from the command of an import, which so shows that it still runs.
+    Beat(u64, Box<Progress>),
+    /// Ends a job, and starts the services that it has stopped. Has no effect on a job that has ended.
     End(u64, End),
     /// Drains a node, and keeps new replicas away from it.
     Close(NodeId),

@@ -129,6 +129,7 @@ impl World {
             Task::EmptyPool { .. } => "done: empty pool",
             Task::Rebalance { .. } => "done: rebalance",
             Task::Remove(_) => "done: remove",
+            Task::Clone(_) | Task::Import(_) => "done: fill",
         });
         self.at_end_of_job.get_or_insert_with(|| self.state.clone());
         self.check_done(&task)
@@ -178,7 +179,7 @@ impl World {
                     }),
                 };
             }
-            Step::Commit(..) => {}
+            Step::Commit(..) | Step::DeleteSnapshot(..) => {}
         }
         Ok(Ok(()))
     }

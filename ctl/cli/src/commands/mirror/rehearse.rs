@@ -1,6 +1,6 @@
 //! `blkrepl mirror test`.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use blkrepl_api::mirrors::{MirrorRole, MirrorView};
 use blkrepl_api::snapshots::{Origin, PointName};
 use blkrepl_api::verify::date;
@@ -11,10 +11,10 @@ use blkrepl_transfer::{points_of, retold};
 use clap::Args;
 
 use super::wait::find;
-use crate::commands::volume::from_snapshot::copy;
+use crate::commands::volume::clone;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
-use crate::run::Invocation;
+use crate::run::{Invocation, OwnJob};
 
 /// The snapshot that holds the recovery point while it is copied.
 const HELD: &str = "mirror-test";
@@ -53,27 +53,57 @@ impl MirrorTestArgs {
                 RefusalKind::Exists.with(text)
             );
         }
-        let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let (snapshot, time) = hold(invocation, &view)?;
-        let copied = view.volumes.iter().zip(&names).try_for_each(|(volume, name)| {
-            let from = PointName { volumes: vec![volume.clone()], name: snapshot.clone() };
-            copy(invocation, name, &self.placement, &from, &interrupt).map(drop)
+        let job = OwnJob::new(invocation)?;
+        let snapshot = Some(PointName { volumes: view.volumes.clone(), name: HELD.into() }.to_string());
+        job.tell("waits for the copies", 0);
+        job.begin(request::JobBegin {
+            command: format!("mirror test {}", view.name),
+            fills: names.clone(),
+            stops: Vec::new(),
+            snapshot,
         });
-        let released = release(invocation, &view);
-        let made =
-            Vec::from_iter(names.iter().map(String::as_str).filter(|name| invocation.volume(name).is_ok()));
-        copied.and(released).map_err(|error| match made[..] {
-            [] => error,
-            _ => {
-                retold(&error, |why| format!("{why}. Delete the copies that were made: {}", made.join(", ")))
-            }
-        })?;
+        let time = job.end(self.rehearse(invocation, &view, &names, job.interrupt()))?;
         let done = Done::of_cluster(format!(
             "the writable volumes {} hold the state of {}; delete them afterwards with `blkrepl volume delete`",
             names.join(", "),
             date(time)
         ));
         invocation.print(&done, || render::done(&done))
+    }
+
+    /// Makes the copies. Returns the time of their content.
+    fn rehearse(
+        &self,
+        invocation: &Invocation,
+        view: &MirrorView,
+        names: &[String],
+        interrupt: &Interrupt,
+    ) -> Result<u64> {
+        let new =
+            Vec::from_iter(names.iter().map(String::as_str).filter(|name| invocation.volume(name).is_err()));
+        let (snapshot, time) = hold(invocation, view)?;
+        // All copies begin at once, so that the nodes can finish them without this command.
+        let mut begun = Vec::new();
+        let mut copied = view.volumes.iter().zip(names).try_for_each(|(volume, name)| {
+            let request = self.placement.request(name, 0);
+            let from = format!("{volume}@{snapshot}");
+            clone::begin(invocation, &self.placement, request, &from, interrupt).map(|copy| begun.push(copy))
+        });
+        let give_up = Interrupt::default();
+        give_up.set();
+        for copy in begun {
+            let ended = copy.wait(invocation, if copied.is_ok() { interrupt } else { &give_up });
+            copied = copied.and(ended.map(drop));
+        }
+        let released = release(invocation, view);
+        let made = Vec::from_iter(new.into_iter().filter(|name| invocation.volume(name).is_ok()));
+        copied.and(released).map_err(|error| match made[..] {
+            [] => error,
+            _ => {
+                retold(&error, |why| format!("{why}. Delete the copies that were made: {}", made.join(", ")))
+            }
+        })?;
+        Ok(time)
     }
 }
 
@@ -96,12 +126,14 @@ fn hold(invocation: &Invocation, view: &MirrorView) -> Result<(String, u64)> {
     }
 }
 
-/// Deletes the snapshot of this rehearsal, or of one that was killed.
+/// Deletes the snapshot of this rehearsal, or of one that was killed, unless the nodes still copy from it.
 fn release(invocation: &Invocation, view: &MirrorView) -> Result<()> {
     let request =
         request::SnapshotDelete { volumes: view.volumes.clone(), name: HELD.into(), ..Default::default() };
     match invocation.ask(&request) {
-        Err(refusal) if refusal.kind != RefusalKind::NotFound => Err(refusal.into()),
+        Err(refusal) if !matches!(refusal.kind, RefusalKind::NotFound | RefusalKind::InUse) => {
+            Err(refusal.into())
+        }
         _ => Ok(()),
     }
 }

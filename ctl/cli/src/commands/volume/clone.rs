@@ -3,28 +3,49 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use blkrepl_api::jobs::JobProgress;
 use blkrepl_api::request::{VolumeCreate, VolumeDelete};
 use blkrepl_api::snapshots::PointName;
 use blkrepl_api::{Done, RefusalKind, render};
 use blkrepl_cluster::Level;
-use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{PointReader, copy_of, create_volume, done_with, points_of};
 
 use super::from_snapshot;
 use super::placement::PlacementArgs;
-use crate::run::Invocation;
+use crate::run::{Bar, Invocation};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
 
+/// A copy that has begun.
+pub(crate) struct Begun {
+    name: String,
+    /// What the answer is to say.
+    text: String,
+    /// The volume did not exist before.
+    is_new: bool,
+}
+
 pub(super) fn create(
+    invocation: &Invocation,
+    placement: &PlacementArgs,
+    request: VolumeCreate,
+    from: &str,
+) -> Result<()> {
+    let interrupt = Interrupt::for_job().context("cannot handle signals")?;
+    let done = begin(invocation, placement, request, from, &interrupt)?.wait(invocation, &interrupt)?;
+    invocation.print(&done, || render::done(&done))
+}
+
+/// Has the nodes begin a copy. Where they cannot make it, this command does, and returns only when the copy is whole.
+pub(crate) fn begin(
     invocation: &Invocation,
     placement: &PlacementArgs,
     mut request: VolumeCreate,
     from: &str,
-) -> Result<()> {
-    let interrupt = Interrupt::install().context("cannot handle signals")?;
+    interrupt: &Interrupt,
+) -> Result<Begun> {
     let name = request.volume.clone();
     let point = from.contains('@').then(|| from.parse::<PointName>()).transpose()?;
     invocation.catch_up();
@@ -38,13 +59,13 @@ pub(super) fn create(
         && !is_repeated
     {
         if request.size == 0 && (has_job == Some(false) || !has_jobs) {
-            let done = from_snapshot::copy(invocation, &name, placement, point, &interrupt)?;
-            return invocation.print(&done, || render::done(&done));
+            let text = from_snapshot::copy(invocation, &name, placement, point, interrupt)?.text;
+            return Ok(Begun { name, text, is_new: false });
         }
         let source = point.only_volume()?;
         let points = points_of(invocation, source)?;
         let count = || {
-            PointReader::open(invocation, source, points.snapshot(&point.name)?, None, &interrupt)?
+            PointReader::open(invocation, source, points.snapshot(&point.name)?, None, interrupt)?
                 .data_bytes()
         };
         request = placement.request_with_data(&name, request.size, count)?;
@@ -55,14 +76,19 @@ pub(super) fn create(
     }
     request.from = Some(point.map_or_else(|| from.into(), |point| point.to_string()));
     let text = format!("{}\nit holds a copy of {from}", create_volume(invocation, &request)?.text);
-    let done = Done { text, ..wait(invocation, &name, has_job.is_none(), &interrupt)? };
-    invocation.print(&done, || render::done(&done))
+    Ok(Begun { name, text, is_new: has_job.is_none() })
 }
 
-/// Waits until the volume is whole. If the copy fails or is interrupted, a volume that `is_new` is deleted.
+impl Begun {
+    /// Waits until the volume is whole. If the copy fails or is interrupted, a new volume is deleted.
+    pub(crate) fn wait(self, invocation: &Invocation, interrupt: &Interrupt) -> Result<Done> {
+        Ok(Done { text: self.text, ..wait(invocation, &self.name, self.is_new, interrupt)? })
+    }
+}
+
 fn wait(invocation: &Invocation, name: &str, is_new: bool, interrupt: &Interrupt) -> Result<Done> {
     let mut first = None;
-    let mut progress = ProgressLine::default();
+    let mut bar = Bar::default();
     let begun = Instant::now();
     let why = loop {
         let volume = invocation.volume(name).map_err(|why| match why.kind {
@@ -82,12 +108,17 @@ fn wait(invocation: &Invocation, name: &str, is_new: bool, interrupt: &Interrupt
         {
             break why.to_owned();
         }
-        if !volume.serving {
-            progress.tell(&format!("the copy waits for a primary; see `blkrepl why {name}`"));
+        let percent = job.done_bytes / (volume.size / 100);
+        let text = if !volume.serving {
+            Some(format!("the copy waits for a primary; see `blkrepl why {name}`"))
         } else if job.point.is_none() && begun.elapsed() > SNAPSHOT_DELAY {
-            progress.tell("the copy waits for a snapshot of its source; see `blkrepl health`");
-        } else if (1..volume.size).contains(&job.done_bytes) {
-            progress.tell(&format!("copying: {}% of the volume", job.done_bytes / (volume.size / 100)));
+            Some("the copy waits for a snapshot of its source; see `blkrepl health`".into())
+        } else {
+            (1..volume.size).contains(&job.done_bytes).then(|| format!("copying: {percent}% of the volume"))
+        };
+        if let Some(text) = text {
+            let job = Some(JobProgress { id: 0, parts: 100, parts_done: percent as usize });
+            bar.show(&Done { job, ..Done::of_cluster(text) });
         }
         std::thread::sleep(POLL_INTERVAL);
     };

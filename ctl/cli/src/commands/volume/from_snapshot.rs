@@ -10,7 +10,7 @@ use super::placement::PlacementArgs;
 use crate::run::Invocation;
 
 /// Creates the volume `name`, with the size and the content of the snapshot `from`.
-pub(crate) fn copy(
+pub(super) fn copy(
     invocation: &Invocation,
     name: &str,
     placement: &PlacementArgs,

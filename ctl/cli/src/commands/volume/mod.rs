@@ -2,14 +2,14 @@
 
 mod activate;
 mod add_replica;
-mod clone;
+pub(crate) mod clone;
 mod content;
 mod create;
 mod delete;
 mod demote;
 mod detach;
 mod formatted;
-pub(crate) mod from_snapshot;
+mod from_snapshot;
 mod grant;
 mod list;
 mod move_to;

@@ -199,6 +199,13 @@ pub(super) async fn evict_other(ops: &Operations, volume: VolumeId) -> Result<()
     Ok(())
 }
 
+/// Deletes the snapshot of a clone whose copy was given up.
+pub(crate) async fn tidy(ops: &Operations, id: VolumeId) {
+    if let Some(job) = ops.state().volumes.get(&id).and_then(|it| it.unfinished()?.job.clone()) {
+        drop_snapshot(ops, id, &job).await;
+    }
+}
+
 /// Deletes the snapshot that the job of the clone `id` has made, if any.
 pub(super) async fn drop_snapshot(ops: &Operations, id: VolumeId, job: &CopyJob) {
     if let Some(source) =

@@ -16,6 +16,7 @@ use blkrepl_transfer::{copy_of, member_id};
 
 use super::outcome::done;
 use super::status::partial_status;
+use super::volume::begin::clone_job;
 use super::volume::users::{LEAVING_TIMEOUT, check_unused};
 use super::volume::{create, room};
 use super::{Operations, pools, snapshot};
@@ -104,7 +105,10 @@ async fn join(
     partial_status(ops, &[record.id]).await.volumes.iter().try_for_each(|view| wanted.check_same(view))?;
     if !fill.is_finished && record.copy_job().is_none() && !wanted.dry_run {
         check_unused(&ops.cluster, record, |_| false, LEAVING_TIMEOUT).await?;
-        ops.cluster.submit(ClusterOp::SetFill { volume: record.id, unfinished: source, fill: new }).await?;
+        let fill = ClusterOp::SetFill { volume: record.id, unfinished: source, fill: new };
+        ops.cluster
+            .submit_together([fill].into_iter().chain(clone_job(&state, wanted, record.id)).collect())
+            .await?;
     }
     Ok(Some(done(
         &ops.cluster,

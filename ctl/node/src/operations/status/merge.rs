@@ -78,12 +78,17 @@ impl Gathered<'_> {
             services: ServiceView::all(self.state),
             mirrors: mirrors::all(self.state, &self.answers, self.now),
             hosts: Vec::new(),
-            jobs: self.state.jobs.running().map(|job| JobView::of(self.state, job)).collect(),
+            jobs: self.jobs(),
             requires_backups: self.state.plans.are_required,
             maintenance: self.state.services.maintenance,
             missing: Vec::new(),
             health: None,
         }
+    }
+
+    fn jobs(&self) -> Vec<JobView> {
+        let running = self.state.jobs.listed().into_iter().filter(|job| job.end.is_none());
+        running.map(|job| JobView::of(self.state, job)).collect()
     }
 
     fn ending_clients(&self, security: &Security) -> Vec<String> {

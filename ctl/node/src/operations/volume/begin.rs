@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::jobs::Task;
 use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::placement::PlacementOp;
 use blkrepl_cluster::wish::Wish;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
-use blkrepl_core::types::{Member, NodeId, VolumeSettings};
+use blkrepl_core::types::{Member, NodeId, VolumeId, VolumeSettings};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_host::config::check_name;
 use blkrepl_membership::cluster::asker;
@@ -18,6 +19,7 @@ use blkrepl_membership::cluster::lookup::check_level;
 use super::spec;
 use super::turns::Turn;
 use crate::operations::Operations;
+use crate::operations::order::begin_job;
 use crate::operations::outcome::{done, wait_served, with_service_note};
 use crate::operations::status::partial_status;
 
@@ -107,6 +109,12 @@ fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
     }
 }
 
+/// The command that begins the job of a clone, if the request is for one, and the cluster records jobs.
+pub(crate) fn clone_job(state: &ClusterState, wanted: &VolumeCreate, volume: VolumeId) -> Option<ClusterOp> {
+    let command = format!("volume create {} --from {}", wanted.volume, wanted.from.as_ref()?);
+    (state.level >= Level::JOBS).then(|| begin_job(Task::Clone(volume), command))
+}
+
 /// The description of a new volume, as far as it can be committed before its first member is known.
 pub(super) struct Described {
     settings: VolumeSettings,
@@ -142,6 +150,7 @@ impl Described {
         if wanted.fill.is_some() {
             check_level(&state, Level::SPECS, "record what fills a volume")?;
             parts.push(ClusterOp::SetFill { volume: new.id, unfinished: None, fill: wanted.fill.clone() });
+            parts.extend(clone_job(&state, wanted, new.id));
         }
         let described = Self { settings, parts, has_default_sums };
         // Any node that has run stands in for the first member, which may be about to start.

@@ -2,7 +2,7 @@
 //! `stored` and `ways` are steps that several commands share.
 
 pub(crate) mod adopt;
-mod begin;
+pub(super) mod begin;
 pub(crate) mod clients;
 pub(crate) mod create;
 pub(crate) mod fill;

@@ -1,5 +1,6 @@
 //! A cluster whose planner's steps are carried out with the real commands. The simulator adds faults at random.
 
+mod fills;
 mod moves;
 mod rules;
 
@@ -37,6 +38,7 @@ struct Bench {
     ill: BTreeMap<NodeId, Condition>,
     /// The replicas that the planner has added.
     added: Vec<Addition>,
+    deleted_snapshots: usize,
     waits: BTreeMap<VolumeId, Wait>,
 }
 
@@ -60,6 +62,7 @@ impl Bench {
             sizes: BTreeMap::new(),
             ill: BTreeMap::new(),
             added: Vec::new(),
+            deleted_snapshots: 0,
             waits: BTreeMap::new(),
         };
         for (id, (mib, at)) in (V.0..).map(VolumeId).zip(volumes) {
@@ -184,6 +187,10 @@ impl Bench {
                 }
             },
             Step::Commit(_, op) => self.c.must(*op),
+            Step::DeleteSnapshot(..) => {
+                self.planner.note(&step, Ok(()), self.now);
+                self.deleted_snapshots += 1;
+            }
         }
     }
 

@@ -99,6 +99,22 @@ fn a_new_leader_finishes_a_job_after_each_of_its_steps() {
     }
 }
 
+#[test]
+fn a_rebalance_waits_only_for_the_volumes_that_fall_out_of_sync_after_it_has_begun() {
+    for (falls_out_later, moves) in [(true, 1), (false, 0)] {
+        let mut b = Bench::new("aaa", [(8, vec![0, 1]), (8, vec![0, 1])]);
+        b.ill.insert(node(1), Condition::Queued);
+        if !falls_out_later {
+            b.resync();
+        }
+        b.begin(REBALANCE);
+        b.run(5);
+        b.ill.clear();
+        b.run(60);
+        assert_eq!((b.added.len(), &b.c.state.jobs.all[0].end), (moves, &Some(End::Done)));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]

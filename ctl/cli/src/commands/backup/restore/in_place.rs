@@ -157,7 +157,7 @@ impl Restore<'_> {
         volumes: &[&VolumeView],
         services: &mut Vec<String>,
     ) -> Result<Vec<Ranges>> {
-        self.stop(services)?;
+        self.begin(parts, services)?;
         let id = PointId(random_id()?);
         let name = format!("{BEFORE_RESTORE}{}-{:04x}", dated_name(when::now()), id.0 >> 112);
         let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
@@ -170,7 +170,7 @@ impl Restore<'_> {
             part.before = kept.or(Some(snapshot.name.clone()));
             self.record(volume, earlier.map(|fill| fill.source), Some(self.fill_of(part, false)))?;
         }
-        // So the services start when the volumes are whole again, even if this command is killed.
+        // So the services start when the volumes are whole again, even in a cluster that records no jobs.
         if !self.args.despite_damage {
             self.start(services, parts)?;
         }
@@ -192,7 +192,7 @@ impl Restore<'_> {
         let mut copied = Vec::new();
         // A snapshot keeps whole chunks, and its store is usually laid out for less than a quarter of the volume.
         let chunk = blkrepl_snapshots::chunk_len_for(volume.size / 4);
-        let mut count = counter(format!("comparing {name} with the backup"), &part.reader);
+        let mut count = counter(self.job, format!("comparing {name} with the backup"), &part.reader);
         let mut compare = |run: Run| {
             count(&run);
             comparer.differences(&run, |block, has_data| {
@@ -234,7 +234,7 @@ impl Restore<'_> {
             let size = part.image.size;
             let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
             part.reader.narrow(differing);
-            let mut count = counter(format!("writing {}", part.name), &part.reader);
+            let mut count = counter(self.job, format!("writing {}", part.name), &part.reader);
             let write = |run| {
                 count(&run);
                 writer.write(run)
@@ -254,6 +254,9 @@ impl Restore<'_> {
                 bytes(differing.bytes()),
                 bytes(volume.size)
             ));
+        }
+        if parts.iter().any(|part| part.loss.is_some()) {
+            self.keep_stopped()?;
         }
         for (part, volume) in parts.iter().zip(volumes) {
             let fill = self.fill_of(part, true);

@@ -5,7 +5,7 @@
 //! new        fills new or empty volumes
 //! in_place   overwrites volumes that have data
 //! setup      brings back what the backup describes: settings, services and schedules
-//! services   stops the services of the volumes, and starts them again
+//! services   begins the job, stops the services of the volumes, and starts them again
 //! ```
 
 mod choice;
@@ -16,7 +16,7 @@ mod setup;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
@@ -32,7 +32,7 @@ use super::take::Names;
 use super::view::{ImageView, namesakes};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
-use crate::run::{ConfirmArgs, Invocation};
+use crate::run::{ConfirmArgs, Invocation, OwnJob};
 
 /// Bring volumes back from a backup, in this cluster or in a new one.
 ///
@@ -109,6 +109,7 @@ struct RestoredVolume {
 struct Restore<'a> {
     args: &'a RestoreArgs,
     invocation: &'a Invocation,
+    job: &'a OwnJob,
     interrupt: &'a Interrupt,
     directory: &'a Directory,
     backup: Backup<'a>,
@@ -132,7 +133,8 @@ impl RestoreArgs {
             "--in-place leaves the volumes' settings as they are; leave out the flags of `volume create`";
         ensure!(!(self.in_place && places), Refusal::invalid(refusal));
         blkrepl_backup::check_installed()?;
-        let interrupt = &Interrupt::install().context("cannot handle signals")?;
+        let job = &OwnJob::new(invocation)?;
+        let interrupt = job.interrupt();
         let tell =
             |directory: Option<&Directory>| super::record::update(invocation, &self.from, directory, None);
         let directory = &Directory::for_reading(&self.from, interrupt).inspect_err(|_| {
@@ -147,7 +149,7 @@ impl RestoreArgs {
         let (backup, chosen) = self.choose(invocation, &all)?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
-        let restore = Restore { args: self, invocation, interrupt, directory, backup };
+        let restore = Restore { args: self, invocation, job, interrupt, directory, backup };
         let mut parts = Vec::new();
         for (image, name) in chosen {
             let reader = ImageReader::open(directory, image)?;
@@ -157,6 +159,7 @@ impl RestoreArgs {
             parts.push(Part { image, reader, name, loss: None, before: None });
         }
         let filled = if self.in_place { restore.in_place(&mut parts) } else { restore.fill_new(&mut parts) };
+        let filled = job.end(filled);
         if directory.problems() != problems {
             tell(Some(directory));
         }
@@ -206,9 +209,12 @@ impl Restore<'_> {
 }
 
 /// Tells how far the runs of `reader` have come. They come in no order.
-fn counter(what: String, reader: &ImageReader<'_>) -> impl FnMut(&Run) + use<> {
+fn counter<'a>(job: &'a OwnJob, what: String, reader: &ImageReader<'_>) -> impl FnMut(&Run) + use<'a> {
     let mut progress = Progress::new(what, reader.data_bytes());
-    move |run| progress.count_data(run)
+    move |run| {
+        progress.count_data(run);
+        job.follow(&progress);
+    }
 }
 
 /// Adds the ways out to an error that is about a damaged backup.

@@ -18,6 +18,7 @@ impl Restore<'_> {
         let setup = description::read(self.directory, self.backup);
         let status = self.invocation.status()?;
         if self.args.names.is_some() {
+            self.begin(parts, &[])?;
             return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
         }
         let mut empty = Vec::new();
@@ -26,7 +27,7 @@ impl Restore<'_> {
         }
         // A service that `apply` has started on empty volumes fails again and again.
         let mut services = self.enabled_services(&status, &empty)?;
-        let filled = self.stop(&services).and_then(|()| self.fill_all(parts, &setup, &status));
+        let filled = self.begin(parts, &services).and_then(|()| self.fill_all(parts, &setup, &status));
         self.start(&mut services, parts)?;
         let mut lines = filled?;
         if !self.args.confirm.is_dry_run() {
@@ -115,12 +116,15 @@ impl Restore<'_> {
         }
         let (volume, part) = planned.remove(0);
         let content = |writer: &mut VolumeWriter<'_>| {
-            let mut count = counter(format!("writing {}", part.name), &part.reader);
+            let mut count = counter(self.job, format!("writing {}", part.name), &part.reader);
             let write = |run| {
                 count(&run);
                 writer.write(run)
             };
             part.loss = part.reader.read(self.args.despite_damage, write).map_err(advised)?;
+            if part.loss.is_some() {
+                self.keep_stopped()?;
+            }
             writer.flush()?;
             self.fill(planned)
         };

@@ -1,4 +1,4 @@
-//! Stops the services of the volumes that are restored, and starts them again.
+//! Begins the job of a restore, stops the services of the volumes that are restored, and starts them again.
 
 use anyhow::Result;
 use blkrepl_api::services::{ServiceAction, ServiceState};
@@ -21,25 +21,41 @@ impl Restore<'_> {
         Ok(users.map(|service| service.name.clone()).filter(|name| !stopped.contains(name)).collect())
     }
 
-    /// Stops services, and waits until they have left their volumes.
-    pub(super) fn stop(&self, services: &[String]) -> Result<()> {
-        if !self.args.confirm.is_dry_run() {
-            for name in services.iter() {
+    /// Begins the job, stops services, and waits until they have left their volumes. If this command is killed, the job
+    /// starts the services again.
+    pub(super) fn begin(&self, parts: &[Part<'_>], services: &[String]) -> Result<()> {
+        if self.args.confirm.is_dry_run() {
+            return Ok(());
+        }
+        let in_place = if self.args.in_place { " --in-place" } else { "" };
+        let command = format!("restore --from {}{in_place}", self.args.from.display());
+        let fills = parts.iter().map(|part| part.name.clone()).collect();
+        let stops = if self.args.stopped { Vec::new() } else { services.to_vec() };
+        self.job.tell("waits until the volumes are free", 0);
+        let is_recorded = self.job.begin(request::JobBegin { command, fills, stops, snapshot: None });
+        for name in services {
+            if !is_recorded || self.args.stopped {
                 self.steer(name, &ServiceAction::Stop)?;
-                console::err(format_args!("stopping service {name}"));
-                let ended = action::wait(self.invocation, name, &ServiceAction::Stop, None);
-                let all = action::all(self.invocation)?;
-                let service = action::find(&all, name)?;
-                if service.state != ServiceState::Stopped {
-                    ended?;
-                }
-                service
-                    .volumes
-                    .iter()
-                    .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
             }
+            console::err(format_args!("stopping service {name}"));
+            let ended = action::wait(self.invocation, name, &ServiceAction::Stop, None);
+            let all = action::all(self.invocation)?;
+            let service = action::find(&all, name)?;
+            if service.state != ServiceState::Stopped {
+                ended?;
+            }
+            service
+                .volumes
+                .iter()
+                .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
         }
         Ok(())
+    }
+
+    /// Keeps the job from starting its services, because a volume lacks blocks. This has to come before that volume
+    /// admits clients.
+    pub(super) fn keep_stopped(&self) -> Result<()> {
+        Ok(self.job.stopped().iter().try_for_each(|name| self.steer(name, &ServiceAction::Stop))?)
     }
 
     /// Lets the services start as soon as their volumes are whole. If they have to stay stopped, empties the list.

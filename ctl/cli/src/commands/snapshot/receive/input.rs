@@ -15,6 +15,8 @@ use blkrepl_transfer::{Progress, VolumeWriter, go_on};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
+use crate::run::OwnJob;
+
 const BUFFER_LEN: usize = 1 << 20;
 /// Pause between two looks for a signal while a pipe is silent.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
@@ -107,10 +109,16 @@ impl<'a> Input<'a> {
     }
 
     /// Writes all runs durably.
-    pub(super) fn write_to(&mut self, writer: &mut VolumeWriter<'_>, volume: &str) -> Result<()> {
+    pub(super) fn write_to(
+        &mut self,
+        writer: &mut VolumeWriter<'_>,
+        volume: &str,
+        job: &OwnJob,
+    ) -> Result<()> {
         let mut progress = Progress::new(format!("receiving {volume}"), self.size);
         while let Some(run) = self.next_run()? {
             progress.count(&run);
+            job.follow(&progress);
             writer.write(run)?;
         }
         writer.flush()?;

@@ -12,7 +12,7 @@ mod unchanged;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::snapshots::{Origin, PointId, check_point_name};
 use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, render, request};
@@ -28,7 +28,7 @@ use serde::Serialize;
 use self::input::Input;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
-use crate::run::Invocation;
+use crate::run::{Invocation, OwnJob};
 
 /// Read a stream of `snapshot send` into a volume.
 ///
@@ -68,6 +68,7 @@ struct Received<'a> {
 /// The volume that receives a stream.
 struct Target<'a> {
     invocation: &'a Invocation,
+    job: &'a OwnJob,
     interrupt: &'a Interrupt,
     volume: &'a str,
     header: &'a Header,
@@ -77,8 +78,9 @@ impl SnapshotReceiveArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         check_name(&self.volume).map_err(Refusal::invalid)?;
         let file = input::open(self.from.as_deref().filter(|from| *from != Path::new("-")))?;
-        let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let (mut input, header) = Input::begin(file, self.spool.clone(), &interrupt).map_err(untouched)?;
+        let job = &OwnJob::new(invocation)?;
+        let interrupt = job.interrupt();
+        let (mut input, header) = Input::begin(file, self.spool.clone(), interrupt).map_err(untouched)?;
         check_point_name(&header.name)?;
         invocation.catch_up();
         let status = invocation.status()?;
@@ -87,7 +89,7 @@ impl SnapshotReceiveArgs {
                 "snapshots need a newer feature level; upgrade every node first (docs/how-to/upgrading.md)";
             return Err(RefusalKind::Unsupported.with(text).into());
         }
-        let target = Target { invocation, interrupt: &interrupt, volume: &self.volume, header: &header };
+        let target = Target { invocation, job, interrupt, volume: &self.volume, header: &header };
         let found = status.volumes.iter().find(|volume| volume.name == self.volume);
         let unfinished = found.and_then(VolumeView::unfinished);
         let exists = found.is_some() && unfinished.is_none();
@@ -98,15 +100,15 @@ impl SnapshotReceiveArgs {
                 target.done(format!("volume {} has the snapshot {name} already", self.volume))?
             }
             (None, Some(_)) if let Some(why) = unfinished => return Err(why.into()),
-            (None, Some(base)) => increment::apply(&target, base, input)?,
-            (None, None) => self.create(&target, input)?,
+            (None, Some(base)) => target.as_job(|| increment::apply(&target, base, input))?,
+            (None, None) => target.as_job(|| self.create(&target, input))?,
         };
         let received = Received { done: &done, name: &header.name, id: header.id };
         invocation.print(&received, || render::done(&done))
     }
 
     fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
-        let Target { invocation, interrupt, volume, header } = *target;
+        let Target { invocation, job, interrupt, volume, header } = *target;
         let wanted = self.placement.request(volume, header.size);
         let what = format!("the snapshot {}", header.name);
         let new = NewVolume::plan(invocation, wanted, header.id, what, interrupt).map_err(|error| {
@@ -123,13 +125,20 @@ impl SnapshotReceiveArgs {
             target.has_already()?.iter().try_for_each(|name| target.delete(name))?;
             target.make_snapshot()
         };
-        let mut done = new.fill(|writer| input.write_to(writer, volume), complete)?;
+        let mut done = new.fill(|writer| input.write_to(writer, volume, job), complete)?;
         done.text += &format!("\nsnapshot {volume}@{} is received", header.name);
         Ok(done)
     }
 }
 
 impl Target<'_> {
+    fn as_job(&self, work: impl FnOnce() -> Result<Done>) -> Result<Done> {
+        let command = format!("snapshot receive {}", self.volume);
+        self.job.tell("reads the stream", 0);
+        self.job.begin(request::JobBegin { command, fills: vec![self.volume.into()], ..Default::default() });
+        self.job.end(work())
+    }
+
     /// The name under which the volume has the stream's snapshot, if it does.
     fn has_already(&self) -> Result<Option<String>> {
         let points = points_of(self.invocation, self.volume)?.points;

@@ -38,7 +38,7 @@ use clap::Args;
 use self::device::Device;
 use self::file_system::{FileSystem, Mounted, Probed, UNFINISHED};
 use self::source::Source;
-use crate::run::Invocation;
+use crate::run::{Invocation, OwnJob};
 
 /// The flags that say what a new volume holds.
 #[derive(Debug, Args)]
@@ -110,7 +110,7 @@ impl ContentArgs {
             Some(volume) => done_with(volume, format!("volume {name} existed already, and held no data")),
         };
         // From here on, a signal ends the command only where a repetition can go on.
-        let interrupt = Interrupt::install().context("cannot handle signals")?;
+        let job = OwnJob::new(invocation)?;
         let unfinished = |error: anyhow::Error| {
             let kind = error.downcast_ref::<Refusal>().map_or(RefusalKind::Failed, |refusal| refusal.kind);
             kind.with(format!(
@@ -122,8 +122,15 @@ impl ContentArgs {
             None => unfinished(error),
             Some(_) => RefusalKind::Exists.with(format!("a volume named '{name}' exists, and {error:#}")),
         })?;
-        check_blank(&device, name, existing.is_none(), &interrupt)?;
-        fill(&device, kind, source.as_ref(), &interrupt).map_err(unfinished)?;
+        check_blank(&device, name, existing.is_none(), job.interrupt())?;
+        if let Some(dir) = &self.from_dir {
+            let command = format!("volume create {name} --from-dir {}", dir.display());
+            job.tell("copies the files", 0);
+            job.begin(request::JobBegin { command, fills: vec![name.into()], ..Default::default() });
+        }
+        job.end(
+            fill(&device, kind, source.as_ref(), job.interrupt()).map_err(|error| unfinished(error).into()),
+        )?;
         let what = source.as_ref().map_or_else(|| "is empty".into(), Source::summary);
         done.text += &format!("\nits {} file system {what}", kind.word());
         device.unmap().with_context(|| format!("volume {name} is finished, but still mapped"))?;
