@@ -54,9 +54,8 @@ use crate::notify::{self, Notifier};
 use crate::operations::history::Historian;
 use crate::operations::mirror::runner;
 use crate::operations::node::join;
-use crate::operations::snapshot::scheduler;
 use crate::operations::volume::{follow_writer, reservation, verify};
-use crate::operations::{Operations, clone, health, hosts, reload, senders};
+use crate::operations::{Operations, health, hosts, reload, senders};
 use crate::services;
 
 /// The most threads for blocking work. Few of them exist, unless a disk hangs and keeps one for each of its replicas.
@@ -297,11 +296,10 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).follow_capacity());
     tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));
     tasks.spawn(reservation::sweep(Arc::clone(operations)));
-    tasks.spawn(crate::backups::turns::follow(Arc::clone(cluster)));
-    tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::vacate::tidy(Arc::clone(operations)));
     tasks.spawn(crate::monitor::devices::watch(Arc::clone(cluster)));
+    jobs::routines::start(&job_runner, &mut tasks);
     tasks.spawn(jobs::runner::run(job_runner));
     tasks.spawn(follow_writer::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());
@@ -313,7 +311,6 @@ fn start_tasks(
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
     tasks.spawn(hosts::pass_on(Arc::clone(operations)));
     tasks.spawn(senders::pass_on(Arc::clone(operations)));
-    tasks.spawn(clone::job::follow(Arc::clone(operations)));
     tasks.spawn(health::record(Arc::clone(operations)));
     tasks.spawn(Arc::clone(historian).report());
     tasks.spawn(verify::drive::follow(Arc::clone(operations)));

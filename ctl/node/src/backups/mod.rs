@@ -1,7 +1,7 @@
 //! Carries out the backup plans (docs/internals/backups.md).
 //!
 //! ```text
-//! turns   on the leader: decides when a plan is due, and has one node after the other work on it
+//! turns   on the leader: has one node after the other work on a plan
 //! jobs    on each node: the processes that do that work
 //! ```
 

@@ -3,6 +3,8 @@
 //! ```text
 //! runner                 on the leader: gathers facts, lets the planner decide, takes its steps, and waits
 //! facts, steps           asks the nodes what the planner needs to know; takes one step
+//! routine, queue         gives recurring work its turns, within limits and with pauses after failures
+//! routines               that work: snapshot schedules, backup plans and clones
 //! attend                 begins the job of a command, and tells the command how far the job is
 //! drain, remove, moves   the checks before each kind of job, and the answer after it
 //! imports                the jobs whose commands do the work themselves
@@ -14,8 +16,11 @@ pub(crate) mod drain;
 mod facts;
 pub(crate) mod imports;
 pub(crate) mod moves;
+mod queue;
 pub(crate) mod record;
 pub(crate) mod remove;
+mod routine;
+pub(crate) mod routines;
 pub(crate) mod runner;
 mod steps;
 

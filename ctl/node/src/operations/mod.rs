@@ -22,6 +22,7 @@ pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod order;
 pub(crate) mod outcome;
+mod poll;
 pub(crate) mod pools;
 pub(crate) mod reload;
 pub(crate) mod retire;

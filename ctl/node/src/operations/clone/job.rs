@@ -1,6 +1,5 @@
 //! The work on the clones whose primary is here. A job is an NBD client of both volumes, on a thread of its own.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,76 +11,49 @@ use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::signals::Interrupt;
-use blkrepl_host::task::{self, JoinSet};
+use blkrepl_host::task;
 use blkrepl_snapshots::{PointId, PointKind};
 use blkrepl_transfer::{PointReader, Run, VolumeWriter};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
 
+use crate::operations::poll::until_done;
 use crate::operations::volume::fill;
 use crate::operations::{Operations, snapshot};
 
-/// The jobs that copy at the same time. Each keeps up to 64 MiB in memory.
-static TURNS: Semaphore = Semaphore::const_new(2);
 /// How often a job records its progress.
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A job is given up after so many failures without progress. A try waits 90 s for a missing primary.
-const TRIES_MAX: usize = 10;
 
-/// Starts and interrupts the jobs, until the task is dropped.
-pub(crate) async fn follow(ops: Arc<Operations>) {
-    let mut states = ops.cluster.control.cluster_state();
-    let mut before = Arc::new(ClusterState::default());
-    let mut running = BTreeMap::<VolumeId, Interrupt>::new();
-    let mut tasks = JoinSet::new();
-    let mut ended = None;
-    loop {
-        let state = Arc::clone(&states.borrow_and_update());
-        for id in state.volumes_changed_since(&before).into_iter().chain(ended.take()) {
-            let is_due = state
-                .volumes
-                .get(&id)
-                .is_some_and(|it| it.copy_job().is_some() && it.primary == Some(ops.cluster.me()));
-            match running.get(&id) {
-                Some(interrupt) if !is_due => interrupt.set(),
-                None if is_due => {
-                    drop(tasks.spawn(run(Arc::clone(&ops), id, running.entry(id).or_default().clone())))
-                }
-                _ => {}
-            }
-        }
-        before = state;
-        tokio::select! {
-            changed = states.changed() => if changed.is_err() { return },
-            Some(Ok(id)) = tasks.join_next() => ended = running.remove(&id).map(|_| id),
-        }
-    }
+/// True if the next step of a clone copies data; `None` if the volume has no job.
+pub(crate) fn has_to_copy(record: &VolumeRecord) -> Option<bool> {
+    let job = record.copy_job()?;
+    Some(
+        job.point.is_some()
+            && (job.done_bytes < record.geometry.size() || job.lineage != record.lineage.to_string()),
+    )
 }
 
-async fn run(ops: Arc<Operations>, id: VolumeId, interrupt: Interrupt) -> VolumeId {
-    let mut tries = 0;
-    let mut last = None;
-    while !interrupt.is_set()
-        && let Some(record) = ops.state().volumes.get(&id).cloned()
-        && let Some(job) = record.copy_job()
-    {
-        tries = if last.replace(job.clone()).as_ref() == Some(job) { tries } else { 0 };
-        let Err(why) = step(&ops, &record, job, &interrupt).await else { continue };
+/// Takes the next step of a clone. If it `is_last` and fails, the clone is given up.
+pub(crate) async fn run(
+    ops: &Arc<Operations>,
+    record: &VolumeRecord,
+    is_last: bool,
+    interrupt: &Interrupt,
+) -> Result<(), Refusal> {
+    let id = record.id;
+    let Some(job) = record.copy_job() else { return Ok(()) };
+    let result = step(ops, record, job, interrupt).await;
+    let now = || ops.state().volumes.get(&id).and_then(|it| it.copy_job().cloned());
+    if let Err(why) = &result {
         tracing::info!(volume = %record.name, "the copy has to wait: {why}");
-        tries += usize::from(ops.cluster.has_lease());
-        if tries >= TRIES_MAX {
-            let _tried_again = note(&ops, id, CopyJob { failure: Some(why.text), ..job.clone() }).await;
+        if is_last && now().as_ref() == Some(job) {
+            let _tried_again =
+                note(ops, id, CopyJob { failure: Some(why.text.clone()), ..job.clone() }).await;
         }
-        sleep(RETRY_INTERVAL).await;
     }
-    if let Some(job) = last
-        && ops.state().volumes.get(&id).is_none_or(|it| it.copy_job().is_none())
-    {
-        drop_snapshot(&ops, id, &job).await;
+    if now().is_none() {
+        drop_snapshot(ops, id, job).await;
     }
-    id
+    result
 }
 
 /// Makes the snapshot, copies, or finishes the volume: whichever is next.
@@ -111,12 +83,9 @@ async fn step(
         let volumes = vec![source.name.clone()];
         let name = format!("clone-{:.8}", id.to_string());
         let request = SnapshotCreate { volumes, name, pin: true, id: job.point, ..SnapshotCreate::default() };
-        while snapshot::create(ops, &request).await?.again {
-            sleep(RETRY_INTERVAL / 10).await;
-        }
+        until_done(|| async { Ok(snapshot::create(ops, &request).await?.again) }).await?;
         return note(ops, id, job).await;
     }
-    let _turn = TURNS.acquire().await;
     let mut points = snapshot::snapshots_of(ops, &[source]).await?.into_iter().flat_map(|list| list.points);
     let point =
         points.find(|it| Some(it.id) == job.point && it.kind == PointKind::Snapshot).ok_or_else(gone)?;

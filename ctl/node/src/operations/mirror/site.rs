@@ -35,6 +35,7 @@ use super::states::free_name;
 use super::volume::{NbdVolume, Primary};
 use crate::operations::Operations;
 use crate::operations::failover::RETRY_INTERVAL;
+use crate::operations::poll::until_done;
 use crate::operations::snapshot::primary::{FAILOVER_TIMEOUT, call};
 use crate::operations::snapshot::{
     inventory, make, mirror_point_name, on_all, reserve_missing_space, written_since,
@@ -60,24 +61,19 @@ fn trouble(why: impl std::fmt::Display) -> Trouble {
 
 /// Repeats a step until it has no more to do.
 async fn finish<F: Future<Output = std::result::Result<Done, Refusal>>>(step: impl Fn() -> F) -> Outcome<()> {
-    while step().await?.again {
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-    Ok(())
+    until_done(|| async { Ok(step().await?.again) }).await
 }
 
 type Outcome<T> = std::result::Result<T, Refusal>;
 
 /// Gives the volumes snapshot space where they have lost it.
 async fn with_space(ops: &Arc<Operations>, volumes: &[VolumeRecord]) -> Outcome<()> {
-    loop {
+    let step = || async {
         let state = ops.state();
         let now: Vec<_> = volumes.iter().filter_map(|volume| state.volumes.get(&volume.id)).collect();
-        if !reserve_missing_space(ops, &now).await?.1 {
-            return Ok(());
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
+        Ok(reserve_missing_space(ops, &now).await?.1)
+    };
+    until_done(step).await
 }
 
 fn held(listed: &ListedPoint) -> HeldPoint {

@@ -1,11 +1,10 @@
-//! Carries out the snapshot schedules, on the leader.
+//! The turn of a snapshot schedule, on the leader.
 //!
 //! A snapshot is named after its period, and a catalog refuses a name twice. So each period gets one snapshot, even
 //! while two nodes believe that they lead. Only the present period is ever due, so nothing piles up in an outage.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_api::protection::is_in_future;
@@ -13,116 +12,35 @@ use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Retention, Schedule, VolumeRecord};
-use blkrepl_core::types::VolumeId;
-use blkrepl_host::task::JoinSet;
 use blkrepl_membership::events::NewEvent;
 use blkrepl_snapshots::{Origin, Point, PointId, PointKind};
-use tokio::time::sleep;
 
 use super::create::create;
 use super::delete::remove;
 use super::list::inventory;
 use crate::operations::Operations;
-
-/// Time between two looks at the clock.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause after a first failure. It doubles with each further failure in the same period.
-const PAUSE_MIN: Duration = Duration::from_secs(5);
-/// The longest such pause.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The most schedules that take a snapshot or prune at the same time.
-const TURNS_MAX: usize = 16;
-
-/// How far a schedule is.
-struct Progress {
-    schedule: Schedule,
-    /// When the period began.
-    period: u64,
-    /// When to try this period again; `None` once it is done.
-    due: Option<Instant>,
-    pause: Duration,
-    /// The failure that an event has reported last.
-    told: Option<String>,
-}
-
-/// While this node leads, carries out the schedules. Runs until the task is dropped.
-pub(crate) async fn follow(ops: Arc<Operations>) {
-    let mut states = ops.cluster.control.cluster_state();
-    // By the first volume of each schedule.
-    let mut known: BTreeMap<VolumeId, Progress> = BTreeMap::new();
-    let mut turns = JoinSet::<Progress>::new();
-    let mut busy = BTreeSet::new();
-    while states.wait_for(|state| !state.schedules.is_empty()).await.is_ok() {
-        while let Some(Ok(ended)) = turns.try_join_next() {
-            for id in &ended.schedule.volumes {
-                busy.remove(id);
-            }
-            known.extend(ended.schedule.volumes.first().copied().map(|first| (first, ended)));
-        }
-        let state = ops.state();
-        let leads = ops.cluster.leads();
-        let now = Instant::now();
-        let mut before = std::mem::take(&mut known);
-        let time = wall_ms() / 1000;
-        let mut due = Vec::new();
-        if leads {
-            for schedule in state.schedules.iter() {
-                // The turn of a changed schedule finishes its snapshot first.
-                let is_free = schedule.volumes.iter().all(|id| !busy.contains(id));
-                let Some(&first) = schedule.volumes.first() else { continue };
-                if !is_free {
-                    continue;
-                }
-                let period = schedule.keep.period_start(time);
-                let new = || Progress {
-                    schedule: schedule.clone(),
-                    period,
-                    due: Some(now),
-                    pause: PAUSE_MIN,
-                    told: None,
-                };
-                let mut progress =
-                    before.remove(&first).filter(|old| old.schedule == *schedule).unwrap_or_else(new);
-                if progress.period != period {
-                    // A schedule that has missed its turn keeps its place in the queue.
-                    let due = progress.due.map_or(now, |due| due.min(now));
-                    progress.period = period;
-                    progress.due = Some(due);
-                    progress.pause = PAUSE_MIN;
-                }
-                due.extend(progress.due.filter(|due| *due <= now).map(|due| (due, first)));
-                known.insert(first, progress);
-            }
-        }
-        due.sort_unstable();
-        for progress in due.iter().take(TURNS_MAX - turns.len()).filter_map(|(_, first)| known.remove(first))
-        {
-            busy.extend(progress.schedule.volumes.iter().copied());
-            turns.spawn(run(Arc::clone(&ops), progress));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
+use crate::operations::poll::until_done;
 
 fn is_in_force(ops: &Operations, schedule: &Schedule) -> bool {
     ops.cluster.leads() && ops.state().schedules.contains(schedule)
 }
 
-/// Gives a schedule its turn, and notes the outcome.
-async fn run(ops: Arc<Operations>, progress: Progress) -> Progress {
-    let Progress { schedule, period, pause, told, .. } = progress;
-    let failure = turn(&ops, &schedule, &name_at(&schedule.keep, period)).await.err().map(|why| why.text);
-    if let Some(why) = failure.as_ref()
-        && failure != told
-    {
-        let names = ops.state().scheduled_names(&schedule);
+/// Does the turn of a schedule for a period. A failure gets an event, unless it is the one that was `told` last.
+pub(crate) async fn run(
+    ops: &Arc<Operations>,
+    schedule: &Schedule,
+    period: u64,
+    told: Option<Refusal>,
+) -> Result<(), Refusal> {
+    let Err(why) = turn(ops, schedule, &name_at(&schedule.keep, period)).await else { return Ok(()) };
+    if told.as_ref() != Some(&why) {
+        let names = ops.state().scheduled_names(schedule);
         let text = format!("the schedule of {} has failed, and tries again: {why}", names.join(","));
         for name in &names {
             ops.events.record(Some(name), NewEvent::new(EventKind::ScheduleFailed, text.clone()));
         }
     }
-    let due = failure.as_ref().map(|_| Instant::now() + pause);
-    Progress { schedule, period, due, pause: (pause * 2).min(PAUSE_MAX), told: failure }
+    Err(why)
 }
 
 /// The name of the snapshot for the period in which `time` lies, such as `auto-2026-03-01T14-00Z`. It is as precise as
@@ -201,20 +119,16 @@ async fn take(
         origin: Origin::Schedule,
         ..SnapshotCreate::default()
     };
-    let mut created = create(ops, &request).await;
     // A volume that has lost its snapshot space gets some again, which takes several steps.
-    while created.as_ref().is_ok_and(|done| done.again) && is_in_force(ops, schedule) {
-        sleep(POLL_INTERVAL).await;
-        created = create(ops, &request).await;
-    }
-    match created {
+    let step = || async { Ok(create(ops, &request).await?.again && is_in_force(ops, schedule)) };
+    match until_done(step).await {
         // Look again: an earlier leader was quicker, or has left a part of the group.
         Err(refusal) if refusal.kind == RefusalKind::Exists => {
             let points = points_of(ops, volumes).await?;
             let is_whole = points.iter().filter(|point| point.name == name).count() == volumes.len();
             if is_whole { Ok(()) } else { Err(refusal) }
         }
-        created => created.map(drop),
+        created => created,
     }
 }
 
