@@ -66,9 +66,10 @@ pub(crate) async fn follow(
             tracing::error!("services cannot be supervised: {why}");
         }
         trouble = now;
+        let is_busy = turn != Ok(false);
+        let pause = if is_busy { TICK } else { WATCHDOG_INTERVAL };
         tokio::select! {
-            () = tokio::time::sleep(TICK), if turn != Ok(false) => {}
-            () = tokio::time::sleep(WATCHDOG_INTERVAL), if agent.own_node.watchdog.is_some() => {}
+            () = tokio::time::sleep(pause), if is_busy || agent.own_node.watchdog.is_some() => {}
             Ok(()) = states.changed() => {}
             Ok(()) = leaving.changed() => {}
             Ok(()) = configs.changed() => {}

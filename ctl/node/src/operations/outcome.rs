@@ -1,7 +1,7 @@
 //! Waits for an operation to take effect, and builds the message that reports its result.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_core::types::{LogIndex, Member, VolumeId};
@@ -10,6 +10,7 @@ use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
 use blkrepl_membership::cluster::{Cluster, calls};
 
 use super::Operations;
+use crate::operations::poll::Tries;
 
 /// How long to wait for a change of primary to appear in the local cluster state.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,17 +60,18 @@ impl Handler<calls::LeadersIndex> for Operations {
 
 /// Waits until the primary says that it serves; false if that takes longer than `limit`.
 pub(crate) async fn wait_served(cluster: &Cluster, volume: VolumeId, limit: Duration) -> bool {
-    let give_up = Instant::now() + limit;
-    while Instant::now() < give_up {
+    let tries = Tries::within(limit, Duration::from_millis(10));
+    loop {
         let primary = cluster.state().volumes.get(&volume).and_then(|v| v.primary);
         if let Some(primary) = primary
             && is_served(cluster, volume, primary).await
         {
             return true;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        if !tries.again().await {
+            return false;
+        }
     }
-    false
 }
 
 /// Appends a note to the result `text` if the volume is not served yet.

@@ -2,7 +2,7 @@
 //! sessions do the rest.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::request::{MirrorDelete, MirrorFollow, MirrorSwitch};
@@ -20,6 +20,7 @@ use super::site::{NodeSite, given_up_name};
 use super::states::{free_name, keep, whole_states};
 use super::{changing, commit, find, volumes_of};
 use crate::operations::Operations;
+use crate::operations::poll::Tries;
 use crate::operations::snapshot::on_all;
 use crate::operations::status::partial_status;
 
@@ -120,10 +121,9 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
         (role, false) => return Err(wrong_role(name, role, &format!("see `blkrepl mirror show {name}`"))),
     }
     let mut view = view_of(ops, name).await?;
-    let begun = Instant::now();
+    let tries = Tries::within(NEWS_TIMEOUT, NEWS_INTERVAL);
     let is_barred = |view: &MirrorView| !request.despite_services && !view.service_warnings().is_empty();
-    while is_barred(&view) && begun.elapsed() < NEWS_TIMEOUT {
-        tokio::time::sleep(NEWS_INTERVAL).await;
+    while is_barred(&view) && tries.again().await {
         view = view_of(ops, name).await?;
     }
     if let Some((kind, why)) = view.obstacle() {

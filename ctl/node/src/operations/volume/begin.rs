@@ -1,7 +1,7 @@
 //! What comes before a creation or an adoption: the answer for a volume that exists, and the wait for a turn.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
@@ -21,6 +21,7 @@ use super::turns::Turn;
 use crate::operations::Operations;
 use crate::operations::order::begin_job;
 use crate::operations::outcome::{done, wait_served, with_service_note};
+use crate::operations::poll::Tries;
 use crate::operations::status::partial_status;
 
 /// How long one request waits for its turn. The caller then repeats the request.
@@ -60,12 +61,14 @@ pub(super) async fn begin(
     }
     // Detect a missing quorum sooner than a commit would, and before any files exist.
     ops.cluster.check_quorum().await?;
-    let give_up = Instant::now() + QUEUE_TIMEOUT;
-    while Instant::now() < give_up {
+    let tries = Tries::within(QUEUE_TIMEOUT, QUEUE_INTERVAL);
+    loop {
         if let Some(turn) = Turn::ask(ops, wanted, resumes).await? {
             return Ok(existing(ops, wanted).await?.map_or(Begun::Turn(turn), Begun::Answer));
         }
-        tokio::time::sleep(QUEUE_INTERVAL).await;
+        if !tries.again().await {
+            break;
+        }
     }
     Ok(Begun::Answer(Done::of_cluster(format!("volume {} waits for other creations", wanted.volume)).going()))
 }

@@ -1,7 +1,7 @@
 //! `volume grant`: commits a change of the grants, and waits until the primary enforces it [R37].
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeGrant;
@@ -18,6 +18,7 @@ use blkrepl_replicas::exports::client_host::named_host;
 
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
+use crate::operations::poll::Tries;
 
 /// How long a primary may take before the cluster state is asked again which node is primary.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,17 +70,16 @@ pub(super) async fn change(ops: &Operations, record: &VolumeRecord, op: GrantOp)
 
 /// Waits for the primary, or its successor. Any later primary has applied `index` before it admits a client.
 async fn is_enforced(cluster: &Cluster, volume: VolumeId, index: LogIndex) -> bool {
-    let give_up = Instant::now() + CHANGE_TIMEOUT;
+    let tries = Tries::within(CHANGE_TIMEOUT, RETRY_INTERVAL);
     if !cluster.applied(index, CHANGE_TIMEOUT).await {
         return false;
     }
     while let Some(primary) = cluster.state().volumes.get(&volume).and_then(|record| record.primary)
         && cluster.call(primary.node, calls::Fence { volume, index }, FENCE_TIMEOUT).await.is_err()
     {
-        if Instant::now() >= give_up {
+        if !tries.again().await {
             return false;
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     true
 }

@@ -28,6 +28,7 @@ use super::handover::demote;
 use super::users::{LEAVING_TIMEOUT, check_unused};
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
+use crate::operations::poll::Tries;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -84,6 +85,7 @@ pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) ->
 /// `LEAVING_TIMEOUT` if they may still differ, because there is no primary to compare them.
 async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
     let begun = Instant::now();
+    let tries = Tries::within(CHANGE_TIMEOUT, POLL_INTERVAL);
     loop {
         let state = cluster.state();
         let record = state.volumes.get(&id).ok_or_else(|| Refusal::failed("the volume is gone"))?;
@@ -108,12 +110,11 @@ async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
                  promote {name}` on a node, wait a minute, and repeat the command"
             )));
         }
-        if begun.elapsed() >= CHANGE_TIMEOUT {
+        if !tries.again().await {
             return Err(RefusalKind::NotInSync.with(format!(
                 "{of} has become primary of {name} and still compares the replicas; repeat the command in a minute"
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

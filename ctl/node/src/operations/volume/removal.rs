@@ -2,7 +2,7 @@
 //! have the files gone?
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::verify::{FlawWord, RunState, date};
 use blkrepl_api::{Refusal, RefusalKind, ReplicaState, ReplicaView, VolumeView, size, when};
@@ -14,6 +14,7 @@ use blkrepl_snapshots::PointKind;
 
 use super::{stored, verify};
 use crate::operations::Operations;
+use crate::operations::poll::Tries;
 use crate::operations::status::status_of_members;
 
 /// How long a node may take to stop a replica and remove its files.
@@ -187,15 +188,14 @@ pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks
 /// unused. Returns a remark, which begins with a semicolon, about the nodes that take too long.
 pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {
-    let give_up = Instant::now() + GONE_TIMEOUT;
+    let tries = Tries::within(GONE_TIMEOUT, GONE_INTERVAL);
     let mut late = Vec::new();
     for &id in nodes {
         while let Ok(Some(_)) = cluster.serves(id, volume, 2 * STATUS_CALL_TIMEOUT).await {
-            if Instant::now() >= give_up {
+            if !tries.again().await {
                 late.push(cluster.state().node_label(id));
                 break;
             }
-            tokio::time::sleep(GONE_INTERVAL).await;
         }
     }
     if late.is_empty() {

@@ -2,7 +2,7 @@
 //! state, and the caller repeats it until all is done. So an interrupted command can be repeated on any node.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
@@ -26,6 +26,7 @@ use super::users::{let_holder_leave, used_by};
 use super::{create, room, stored};
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
+use crate::operations::poll::Tries;
 use crate::operations::status::partial_status;
 
 /// How long a volume may be unserved, or its primary busy with another change, before that is reported to the caller.
@@ -326,12 +327,10 @@ async fn insist<T, F: Future<Output = Result<T, Refusal>>>(
     may_pass: fn(&Refusal) -> bool,
     ask: impl Fn() -> F,
 ) -> Result<Option<T>, Refusal> {
-    let give_up = Instant::now() + SERVICE_TIMEOUT;
+    let tries = Tries::within(SERVICE_TIMEOUT, RETRY_INTERVAL);
     loop {
         match ask().await {
-            Err(why) if may_pass(&why) && Instant::now() < give_up => {
-                tokio::time::sleep(RETRY_INTERVAL).await
-            }
+            Err(why) if may_pass(&why) && tries.again().await => {}
             answer => return answer.map(Some),
         }
         if cluster.state().volumes.get(&record.id).is_none_or(|v| v.epoch != record.epoch) {

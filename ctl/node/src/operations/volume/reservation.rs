@@ -19,6 +19,7 @@ use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 use super::begin::Described;
 use super::room::{Claims, SumsClaims};
 use super::turns::Turns;
+use crate::operations::poll::Tries;
 use crate::operations::{Operations, pools};
 
 /// How long one request waits for the first replica's logical volume. The caller then repeats the request.
@@ -96,16 +97,15 @@ pub(crate) async fn zero_first(ops: &Operations, plan: &Plan) -> Result<Option<u
     if !plan.new.locations.get(&plan.first).is_some_and(|location| location.is_lvm()) {
         return Ok(None);
     }
-    let give_up = Instant::now() + STEP_TIMEOUT;
+    let tries = Tries::within(STEP_TIMEOUT, POLL_INTERVAL);
     loop {
         let call = calls::ZeroFirst { new: Box::new(plan.new.clone()) };
         let zeroed = ops.cluster.call(plan.first, call, CALL_TIMEOUT).await;
         let zeroed =
             zeroed.map_err(|error| error.naming(&ops.state().node_label(plan.first), "use pools"))?;
-        if zeroed.is_none() || Instant::now() >= give_up {
+        if zeroed.is_none() || !tries.again().await {
             return Ok(zeroed);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

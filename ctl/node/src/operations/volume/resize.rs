@@ -11,7 +11,7 @@ use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::size::bytes;
@@ -35,6 +35,7 @@ use blkrepl_membership::events::NewEvent;
 use super::snapshot_space;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::poll::Tries;
 use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
 
 /// How long one request waits for replicas to get ready. The caller then repeats the request.
@@ -107,7 +108,7 @@ async fn grow_all(
     old: u64,
 ) -> Result<Done, Refusal> {
     let gone = || RefusalKind::NotFound.with(format!("volume {name} was deleted meanwhile"));
-    let end = Instant::now() + READY_TIMEOUT;
+    let tries = Tries::within(READY_TIMEOUT, POLL_INTERVAL);
     let mut task = ResizeStep::Begin;
     let remarks = loop {
         let state = ops.state();
@@ -120,11 +121,10 @@ async fn grow_all(
         asked.judge(task)?;
         task = ResizeStep::GoOn;
         if let Some(left) = asked.left(size) {
-            if Instant::now() >= end {
+            if !tries.again().await {
                 let text = format!("volume {name} is getting ready for {}: {left}", bytes(size));
                 return Ok(resized(&ops.cluster, id, record.geometry.size(), text).going());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         let op =
@@ -132,9 +132,7 @@ async fn grow_all(
         match ops.cluster.submit(op).await {
             Ok(_) => break asked.remarks(),
             // Try again: most likely the in-sync set has changed meanwhile.
-            Err(refusal) if refusal.kind != RefusalKind::Uncertain && Instant::now() < end => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            Err(refusal) if refusal.kind != RefusalKind::Uncertain && tries.again().await => {}
             Err(refusal) => return Err(refusal),
         }
     };
@@ -169,16 +167,15 @@ fn resized(cluster: &Cluster, id: VolumeId, size: u64, text: String) -> Done {
 
 /// Waits until the primary tells its clients of the new size.
 async fn wait_new_size(cluster: &Cluster, id: VolumeId, size: u64) {
-    let end = Instant::now() + CALL_TIMEOUT;
-    while Instant::now() < end {
+    let tries = Tries::within(CALL_TIMEOUT, POLL_INTERVAL);
+    loop {
         let Some(primary) = cluster.state().volumes.get(&id).and_then(|v| v.primary) else { return };
         let grow = calls::Grow { volume: id, size, task: ResizeStep::Look };
-        if let Ok(answer) = cluster.call(primary.node, grow, CALL_TIMEOUT).await
-            && answer.growth.is_some_and(|growth| growth.size >= size)
-        {
+        let growth =
+            cluster.call(primary.node, grow, CALL_TIMEOUT).await.ok().and_then(|answer| answer.growth);
+        if growth.is_some_and(|growth| growth.size >= size) || !tries.again().await {
             return;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -9,7 +9,7 @@ mod replica;
 mod reports;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::SnapshotSpace;
@@ -27,6 +27,7 @@ use blkrepl_snapshots::{Inventory, PointKind, STORE_SIZE_MIN};
 
 use super::retry::retried;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::poll::Tries;
 use crate::operations::{Operations, pools};
 pub(crate) use growth::{grow_on_wish, set_limit};
 pub(crate) use replica::Preparations;
@@ -218,7 +219,7 @@ async fn prepare(
     size: u64,
     any_size: bool,
 ) -> Result<Option<String>, Refusal> {
-    let end = Instant::now() + READY_TIMEOUT;
+    let tries = Tries::within(READY_TIMEOUT, POLL_INTERVAL);
     let enough = if any_size { 1 } else { size };
     let id = before.id;
     let store_id = |record: &VolumeRecord| record.geometry.store().map(|store| store.id);
@@ -238,7 +239,7 @@ async fn prepare(
         let store = store_of(record, size);
         let asked = Reports::gather(ops, record, nodes, step(store)).await;
         step = SpaceStep::GoOn;
-        if ops.state().volumes.get(&id).is_none_or(|now| now.epoch != record.epoch) && Instant::now() < end {
+        if ops.state().volumes.get(&id).is_none_or(|now| now.epoch != record.epoch) && tries.has_time() {
             continue;
         }
         if let Some(other) = asked.pending().find(|pending| *pending != size) {
@@ -258,10 +259,9 @@ async fn prepare(
                 Err(refusal) => return Err(refusal),
             },
         };
-        if Instant::now() >= end {
+        if !tries.again().await {
             return Ok(Some(left));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -289,17 +289,15 @@ async fn tell_reserved(
 
 /// The points of a volume, as soon as its primary has read them; `None` if no primary tells them in time.
 pub(super) async fn inventory(ops: &Operations, volume: VolumeId) -> Option<Inventory> {
-    let end = Instant::now() + CALL_TIMEOUT;
-    while Instant::now() < end {
+    let tries = Tries::within(CALL_TIMEOUT, POLL_INTERVAL);
+    loop {
         let state = ops.state();
         let primary = state.volumes.get(&volume).filter(|record| size_of(record) > 0)?.primary?;
         let answer = ops.cluster.call(primary.node, calls::SnapshotInventory { volume }, CALL_TIMEOUT).await;
-        if let Ok(inventory) = answer {
-            return Some(inventory);
+        if answer.is_ok() || !tries.again().await {
+            return answer.ok();
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    None
 }
 
 /// Records a change of the space as an event, and has `status` show the room that is left.

@@ -1,12 +1,14 @@
 //! Checks that nothing uses a volume, including the clients that only its primary knows.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Refused, User, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 use blkrepl_membership::cluster::{Cluster, calls};
+
+use crate::operations::poll::Tries;
 
 /// How long to wait for the attachment of a client that has just left to end.
 pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(8);
@@ -28,13 +30,16 @@ pub(crate) fn used_by(volume: &VolumeRecord, host: &str) -> Refusal {
 
 /// Waits for the end of an attachment whose host has no connection any more, as right after `unmap`.
 pub(crate) async fn let_holder_leave(cluster: &Cluster, volume: VolumeId) {
-    let begun = Instant::now();
+    let leaving = Tries::within(LEAVING_TIMEOUT, POLL_INTERVAL);
+    let closing = Tries::within(CLOSING_TIMEOUT, POLL_INTERVAL);
     while let Some(record) = cluster.state().volumes.get(&volume)
         && let Some(primary) = record.holder().and(record.primary)
         && let Ok(writers) = cluster.call(primary.node, calls::Writers { volume }, CALL_TIMEOUT).await
-        && begun.elapsed() < if writers.is_empty() { LEAVING_TIMEOUT } else { CLOSING_TIMEOUT }
     {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let tries = if writers.is_empty() { leaving } else { closing };
+        if !tries.again().await {
+            return;
+        }
     }
 }
 
@@ -46,7 +51,8 @@ pub(crate) async fn check_unused(
     is_in_the_way: fn(&User) -> bool,
     leave_timeout: Duration,
 ) -> Result<(), Refusal> {
-    let begun = Instant::now();
+    let leaving = Tries::within(LEAVING_TIMEOUT, POLL_INTERVAL);
+    let closing = Tries::within(leave_timeout, POLL_INTERVAL);
     loop {
         let state = cluster.state();
         let Some(now) = state.volumes.get(&record.id) else { return Ok(()) };
@@ -58,9 +64,9 @@ pub(crate) async fn check_unused(
                 asked.map_err(|error| error.naming(&state.node_label(primary.node), "name its clients"))?;
         }
         let Some(host) = connected.first().map(String::as_str).or(now.holder()) else { return Ok(()) };
-        if begun.elapsed() >= if connected.is_empty() { LEAVING_TIMEOUT } else { leave_timeout } {
+        let tries = if connected.is_empty() { leaving } else { closing };
+        if !tries.again().await {
             return Err(used_by(now, host));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

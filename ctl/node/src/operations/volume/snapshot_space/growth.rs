@@ -21,6 +21,7 @@ use super::reports::Reports;
 use super::{changed, prepare_or_cancel, size_of, whole_size};
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::poll::Tries;
 
 /// How long the replicas may prepare. The writes of ordinary clients do not wait so long.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,6 +45,7 @@ pub(crate) async fn grow_on_wish(ops: Arc<Operations>) {
 async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId, wish: RoomWish) {
     // Writes do not wait again for a failure that has lasted before.
     let begun = Instant::now();
+    let tries = Tries::within(FAILURE_TIMEOUT, RETRY_INTERVAL);
     let may_pass = !lock(&failures).remove(&volume);
     let command = loop {
         let state = ops.state();
@@ -53,9 +55,7 @@ async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId,
         let is_primary = record.primary == Some(ops.cluster.me());
         match step(&ops, record, wish).await {
             Ok(true) if begun.elapsed() < PREPARE_TIMEOUT => {}
-            Err(_) if is_primary && may_pass && begun.elapsed() < FAILURE_TIMEOUT => {
-                tokio::time::sleep(RETRY_INTERVAL).await
-            }
+            Err(_) if is_primary && may_pass && tries.again().await => {}
             Ok(true) => break Command::PostponeRoom(wish),
             Ok(false) => break Command::RefuseRoom(wish),
             Err(why) => {

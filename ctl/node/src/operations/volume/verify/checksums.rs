@@ -13,10 +13,11 @@ use blkrepl_core::replica::CommandError;
 use blkrepl_core::types::{ChecksumStatus, VolumeId};
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::lookup::{check_open, find_node, find_volume};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{PRIMARY_TIMEOUT, check_in_sync, primary_of, refusal_of};
 use crate::operations::Operations;
+use crate::operations::poll::Tries;
 use crate::operations::volume::handover::move_to;
 use crate::operations::volume::snapshot_space::inventory;
 
@@ -75,13 +76,13 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
 impl Handler<calls::VerifyAccept> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyAccept) -> Result<Vec<BadRange>, Refusal> {
         let gone = || Refusal::failed(format!("the volume does not run on {}", self.config.name));
-        let until = Instant::now() + ACCEPT_TIMEOUT;
+        let tries = Tries::within(ACCEPT_TIMEOUT, COVER_INTERVAL / 10);
         let blocks = loop {
             let (reply, begun) = tokio::sync::oneshot::channel();
             self.volumes.handle(call.volume).ok_or_else(gone)?.accept(move |blocks| _ = reply.send(blocks));
             match begun.await.map_err(|_| gone())? {
                 // A node that has just become primary may still wait for its lease or its superblock.
-                Err(CommandError::NotServing) if Instant::now() < until => sleep(COVER_INTERVAL / 10).await,
+                Err(CommandError::NotServing) if tries.again().await => {}
                 begun => break begun?,
             }
         };
@@ -89,11 +90,11 @@ impl Handler<calls::VerifyAccept> for Operations {
             |sums: ChecksumStatus| sums.bad_runs.iter().any(|run| blocks.iter().any(|b| b.overlaps(run)));
         loop {
             // The status may be older than the command.
-            sleep(COVER_INTERVAL / 10).await;
+            let has_time = tries.again().await;
             if !is_left(status_here(self, call.volume).ok_or_else(gone)?) {
                 return Ok(blocks.into_iter().map(BadRange::from).collect());
             }
-            if Instant::now() >= until {
+            if !has_time {
                 return Err(Refusal::failed(
                     "some blocks are still bad; `blkrepl events` names those that were accepted. Try again",
                 ));
