@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 #[cfg(feature = "remote")]
+use crate::capacity::CapacityView;
 use crate::remote::{self, Folder};
 use crate::{
     REQUEST_BYTES_MAX, Refusal, RefusalBody, RefusalKind, Request, StatusView, TypedRequest, request,
@@ -315,6 +316,27 @@ pub fn partial_status(socket: &Path, volumes: &[&str], timeout: Duration) -> Res
         // A node of an earlier release does not know the request.
         Err(ClientError::Refused(why)) if Refusal::from(why.clone()).kind != RefusalKind::Denied => {
             ask(socket, &request::Status {}, timeout)
+        }
+        answer => answer,
+    }
+}
+
+/// The room that the planner of a node sees for new volumes.
+///
+/// # Errors
+/// [`ClientError`].
+pub fn capacity(
+    socket: &Path,
+    pool: Option<&str>,
+    copies: u8,
+    timeout: Duration,
+) -> Result<CapacityView, ClientError> {
+    match ask(socket, &request::PoolRoom { pool: pool.map(Into::into), copies }, timeout) {
+        // A node of an earlier release does not know the request.
+        Err(ClientError::Refused(_)) => {
+            let mut nodes = partial_status(socket, &[], timeout)?.nodes;
+            nodes.retain(|node| node.duty.is_none());
+            Ok(CapacityView::of_disks(&nodes, pool, copies))
         }
         answer => answer,
     }

@@ -25,7 +25,7 @@ storageClass:
   # Whether claims without a class get this one.
   default: false
   reclaimPolicy: Delete
-  # copies, pool, checksums, durability, restoreAfter, via and fsType. Kubernetes does not let them change later.
+  # copies, minCopies, pool, checksums, durability, restoreAfter, via and fsType. They cannot change later.
   parameters: {}
   mountOptions: []
 

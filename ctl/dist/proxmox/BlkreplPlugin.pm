@@ -92,6 +92,7 @@ my sub copies ($config) { $config->{copies} // 2 }
 my sub create ($storage, $config, $image, @options) {
     push @options, '--pool', $config->{pool} if length($config->{pool} // '');
     push @options, '--copies', copies($config), '--near', blkrepl('look', qw(guest node))->{node};
+    push @options, '--min-copies', $config->{'min-copies'} if ($config->{'min-copies'} // 8) < copies($config);
     blkrepl('change', qw(volume create), volume($storage, $image), label($storage, $image), @options);
     return $image;
 }
@@ -128,12 +129,15 @@ sub plugindata (@) {
 
 # Proxmox defines "pool" itself, and refuses a second definition.
 sub properties (@) {
-    my %range = (type => 'integer', minimum => 1, maximum => 8, default => 2);
-    return { copies => { description => 'How many nodes hold each new blkrepl volume.', %range } };
+    my %range = (type => 'integer', minimum => 1, maximum => 8);
+    return {
+        copies => { description => 'How many nodes hold each new blkrepl volume.', default => 2, %range },
+        'min-copies' => { description => 'How many of them have to be up when it is created.', %range },
+    };
 }
 
 sub options (@) {
-    return { map { $_ => { optional => 1 } } qw(pool copies content nodes disable shared bwlimit) };
+    return { map { $_ => { optional => 1 } } qw(pool copies min-copies content nodes disable shared bwlimit) };
 }
 
 # Any name with a guest's number will do, because Proxmox keeps inventing them.

@@ -1,5 +1,6 @@
 //! Each call of the CSI services: repeated, many at once, and wrong, with the code that the specification names.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -165,6 +166,18 @@ fn the_controller_service_follows_the_specification() {
             );
         }
         ensure!(csi.once::<GetCapacityResponse>("GetCapacity", &Empty {})??.available_capacity > MIB);
+        for (least, fits) in [("8", false), ("1", true)] {
+            let parameters =
+                BTreeMap::from([("copies".into(), "8".into()), ("minCopies".into(), least.into())]);
+            let request = GetCapacityRequest { parameters: parameters.clone(), ..Default::default() };
+            let room = csi.once::<GetCapacityResponse>("GetCapacity", &request)??.available_capacity;
+            let request = CreateVolumeRequest { parameters, ..other() };
+            let made = csi.once::<VolumeEntry>("CreateVolume", &request)?;
+            ensure!([room > 0, made.is_ok()] == [fits; 2], "{room}, {made:?}");
+            if let Some(volume) = made.ok().and_then(|made| made.volume) {
+                csi.change("DeleteVolume", &text(&volume.volume_id))?;
+            }
+        }
 
         let publish = "ControllerPublishVolume";
         csi.change(publish, &grant(&id, "a", ext4()))?;

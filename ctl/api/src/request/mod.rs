@@ -37,6 +37,7 @@ use self::roles::Reach::{self, Hosts, Local, Operators, Provisioners};
 pub use self::schedule::*;
 pub use self::snapshot::*;
 pub use self::volume::*;
+use crate::capacity::CapacityView;
 use crate::changes::VolumeChange;
 use crate::checksums::AcceptView;
 use crate::events::EventRecord;
@@ -226,6 +227,7 @@ requests! {
     NbdRelay { node, second } -> bool, Inspect, FullNode, Local;
     PoolAdd { pool, nodes, dir, lvm, replaced } -> Done, Change, FullNode, Local;
     PoolSet { pool, overbook_percent, warn_percent } -> Done, Change, FullNode, Operators;
+    PoolRoom { pool, copies } -> CapacityView, Look(Nowhere), FullNode, Provisioners;
     PoolRemove { pool, nodes } -> Done, Change, FullNode, Operators;
     VolumeCreate {
         volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, min_copies, near,

@@ -86,3 +86,14 @@ pub struct PoolRemove {
     #[serde(default)]
     pub nodes: Vec<String>,
 }
+
+/// Ask how much room new volumes would find.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PoolRoom {
+    /// The pool; `null`: where `volume_create` puts a volume without one.
+    pub pool: Option<String>,
+    /// The copies of each volume.
+    pub copies: u8,
+}

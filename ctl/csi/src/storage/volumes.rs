@@ -1,10 +1,10 @@
 //! Creates, grows and deletes volumes.
 
 use blkrepl_api::changes::VolumeBrief;
+use blkrepl_api::client::{self, ANSWER_TIMEOUT};
 use blkrepl_api::labels::Labels;
 use blkrepl_api::request::{VolumeCreate, VolumeDelete, VolumeResize};
-use blkrepl_api::storage::Room;
-use blkrepl_api::{NodeKind, NodeView, OptionsChange, VolumeSpec, capacity, word};
+use blkrepl_api::{NodeKind, NodeView, OptionsChange, Refusal, VolumeSpec, word};
 
 use super::wish::{Content, Parameters, Size};
 use super::{Storage, holders};
@@ -104,7 +104,8 @@ impl Storage {
         }
         let mut nodes = self.admin.partial_status(&[])?.nodes;
         nodes.retain(|node| node.kind == NodeKind::Data);
-        request.copies.get_or_insert(default_copies(nodes.len()));
+        let copies = *request.copies.get_or_insert(default_copies(nodes.len()));
+        request.min_copies = new.parameters.min_copies.filter(|least| *least < copies);
         request.spec.options.restore_after_s.get_or_insert(RESTORE_AFTER_S);
         request.spec.options.follow_writer = Some(true);
         request.spec.labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
@@ -141,14 +142,15 @@ impl Storage {
         })
     }
 
-    /// The bytes of new volumes that would still fit if all volumes were full, and those of the largest such volume.
+    /// The bytes of the new volumes that fit together, and those of the largest such volume.
     pub(crate) fn capacity(&self, parameters: &Parameters) -> Result<(u64, u64)> {
-        let mut nodes = self.admin.status()?.nodes;
-        nodes.retain(|node| node.kind == NodeKind::Data);
-        let copies = parameters.copies.unwrap_or(default_copies(nodes.len()));
-        nodes.retain(|node| node.duty.is_none());
-        let unpromised = |room: Room| room.unpromised().try_into().unwrap_or(0);
-        Ok(capacity::of(&nodes, parameters.pool.as_deref(), copies, unpromised))
+        let nodes = self.admin.partial_status(&[])?.nodes;
+        let data_nodes = nodes.iter().filter(|node| node.kind == NodeKind::Data).count();
+        let copies = parameters.copies.unwrap_or(default_copies(data_nodes));
+        let room = client::capacity(&self.admin.socket, parameters.pool.as_deref(), copies, ANSWER_TIMEOUT)
+            .map_err(Refusal::from)?;
+        let has_nodes = room.nodes >= parameters.min_copies.map_or(copies, |least| least.min(copies)).into();
+        Ok(if has_nodes { (room.available_bytes, room.largest_bytes) } else { (0, 0) })
     }
 }
 
@@ -167,8 +169,16 @@ fn check_fits(nodes: &[NodeView], size: u64) -> Result<()> {
 
 /// A request that names only what the parameters say.
 fn of_parameters(new: &NewVolume) -> VolumeCreate {
-    let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _, via: _ } =
-        new.parameters;
+    let Parameters {
+        copies,
+        min_copies: _,
+        ref pool,
+        checksums,
+        durability,
+        restore_after_s,
+        file_system: _,
+        via: _,
+    } = new.parameters;
     let volume = new.name.clone();
     let options = OptionsChange { restore_after_s, ..OptionsChange::default() };
     let spec = VolumeSpec { options, ..VolumeSpec::default() };

@@ -107,6 +107,7 @@ impl Size {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parameters {
     pub copies: Option<u8>,
+    pub min_copies: Option<u8>,
     pub pool: Option<String>,
     pub checksums: Option<bool>,
     pub durability: Durability,
@@ -126,11 +127,8 @@ impl Parameters {
 
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
         match (key.to_lowercase().as_str(), value.to_lowercase().as_str()) {
-            ("copies", _) => {
-                self.copies =
-                    value.parse().ok().filter(|it: &u8| (1..=REPLICAS_MAX).contains(&usize::from(*it)));
-                require!(self.copies.is_some(), InvalidArgument, "write a number from 1 to {REPLICAS_MAX}");
-            }
+            ("copies", _) => self.copies = Some(parse_copies(value)?),
+            ("mincopies", _) => self.min_copies = Some(parse_copies(value)?),
             ("pool", _) => {
                 self.pool = Some(check_name(value).map(|()| value.into()).map_err(Fault::invalid)?)
             }
@@ -147,12 +145,17 @@ impl Parameters {
             _ => require!(
                 key.starts_with("csi.storage.k8s.io/pv"),
                 InvalidArgument,
-                "there is no such parameter; there are copies, pool, checksums, durability, restoreAfter, via and \
-                 fsType"
+                "there is no such parameter; there are copies, minCopies, pool, checksums, durability, \
+                 restoreAfter, via and fsType"
             ),
         }
         Ok(())
     }
+}
+
+fn parse_copies(text: &str) -> Result<u8> {
+    let copies = text.parse().ok().filter(|copies: &u8| (1..=REPLICAS_MAX).contains(&usize::from(*copies)));
+    copies.ok_or_else(|| Fault::invalid(format!("write a number from 1 to {REPLICAS_MAX}")))
 }
 
 #[cfg(test)]
@@ -162,9 +165,17 @@ mod tests {
     #[test]
     fn a_wrong_parameter_is_refused_by_its_name() {
         let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
-        for key in
-            ["copies", "pool", "checksums", "durability", "restoreAfter", "via", "fsType", "numberOfReplicas"]
-        {
+        for key in [
+            "copies",
+            "minCopies",
+            "pool",
+            "checksums",
+            "durability",
+            "restoreAfter",
+            "via",
+            "fsType",
+            "numberOfReplicas",
+        ] {
             assert!(parse(key, "-1").unwrap_err().1.starts_with(&format!("parameter {key}: ")));
         }
         assert_eq!(parse("checksums", " False").unwrap().checksums, Some(false));

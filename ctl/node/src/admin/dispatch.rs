@@ -177,6 +177,7 @@ routes! { |r, cluster, ops, historian, runner|
     ConfigFile => Ok(cluster.config.file.clone()),
     PoolAdd => pools::add(ops, r).await,
     PoolSet => pools::set(ops, r).await,
+    PoolRoom => Ok(pools::capacity(ops, r).await),
     PoolRemove => pools::remove(ops, r).await,
     VolumeCreate => clone::create(ops, r).await,
     VolumeAdopt => adopt::create(ops, r).await,

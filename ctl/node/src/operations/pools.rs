@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::capacity::CapacityView;
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
+use blkrepl_api::request::{PoolAdd, PoolRemove, PoolRoom, PoolSet};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{Room, StorageView, limits_text};
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::planner::{self, Rooms};
+use blkrepl_cluster::planner::{self, Ledger, Rooms};
 use blkrepl_cluster::pools::PoolOp;
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
@@ -21,6 +22,7 @@ use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 use blkrepl_membership::events::NewEvent;
 
 use super::Operations;
+use super::status::partial_status;
 
 /// How long a node may take for a call that runs commands of LVM.
 pub(crate) const POOL_CALL_TIMEOUT: Duration = Duration::from_secs(25);
@@ -166,6 +168,10 @@ pub(crate) async fn measure(
 
 /// As [`measure`], in the form that the planner takes.
 pub(crate) async fn rooms(ops: &Arc<Operations>, nodes: &[NodeId], known: LogIndex) -> Rooms {
+    as_rooms(measure(ops, nodes, known).await.into_iter())
+}
+
+fn as_rooms(measured: impl Iterator<Item = (NodeId, Vec<StorageView>)>) -> Rooms {
     let place = |storage: StorageView| {
         let room = storage.room.map(|room| planner::Room {
             size: room.size_bytes,
@@ -174,8 +180,15 @@ pub(crate) async fn rooms(ops: &Arc<Operations>, nodes: &[NodeId], known: LogInd
         });
         (storage.pool, room.ok_or_else(|| Refusal::failed(storage.error.unwrap_or_default())))
     };
-    let measured = measure(ops, nodes, known).await.into_iter();
     measured.map(|(node, storage)| (node, storage.into_iter().map(place).collect())).collect()
+}
+
+/// The room for new volumes, by the nodes' last measurements. A platform asks often, and must not wait for a dead node.
+pub(crate) async fn capacity(ops: &Arc<Operations>, request: &PoolRoom) -> CapacityView {
+    let nodes = partial_status(ops, &[]).await.nodes.into_iter().filter(|node| node.reachable);
+    let rooms = as_rooms(nodes.map(|node| (NodeId(node.id), node.storage)));
+    let state = ops.state();
+    planner::capacity(&Ledger::new(&state, &rooms), request.pool.as_deref(), request.copies.into()).into()
 }
 
 impl Handler<calls::AcceptPool> for Operations {

@@ -81,6 +81,22 @@ pub(super) struct Account {
     is_open: bool,
 }
 
+impl Account {
+    /// The bytes that the clients of new volumes can still write.
+    pub(super) fn writable(&self) -> u64 {
+        let below_limit = self.limit.map_or(i128::MAX, |most| i128::from(most) - self.booked);
+        self.free.min(below_limit).try_into().unwrap_or(0)
+    }
+
+    /// The size of the largest empty replica that the cluster's own work would put here.
+    pub(super) fn available(&self) -> u64 {
+        let below_limit = self.limit.map(|most| i128::from(most) - self.booked);
+        let room = if self.may_overbook { below_limit.unwrap_or(self.free) } else { self.unpromised };
+        let room = below_limit.map_or(room, |below| room.min(below));
+        if self.free > 0 { room.try_into().unwrap_or(0) } else { 0 }
+    }
+}
+
 /// The figures of one node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Load<'a> {
@@ -174,7 +190,7 @@ impl<'a> Ledger<'a> {
         for_new.filter_map(|(node, pool)| Some((node, pool, self.usable(node, pool).ok()?.size)))
     }
 
-    fn usable(&self, node: NodeId, pool: Option<&str>) -> Result<&Account, Unfit<'a>> {
+    pub(super) fn usable(&self, node: NodeId, pool: Option<&str>) -> Result<&Account, Unfit<'a>> {
         if !self.state.does_full_part(node) && !mutated(Mutation::L5) {
             return Err(Unfit::Drained);
         }

@@ -7,9 +7,11 @@
 //! outlook    a job's whole plan, and a dry run  members    which replica can go, and who takes over
 //! step       what the runner is asked to do     round      one decision while it is made
 //! repair     brings a volume to its wish        verdict    what becomes of a job
+//! capacity   the room that a platform is told
 //! imports, moving, nodes, services              the steps of each kind of job
 //! ```
 
+mod capacity;
 mod facts;
 mod imports;
 mod layout;
@@ -34,6 +36,7 @@ use std::time::Duration;
 
 use blkrepl_core::types::VolumeId;
 
+pub use self::capacity::{Capacity, capacity, spread};
 pub use self::facts::{Condition, Facts, Needs, Place, Room, Rooms, VolumeFacts};
 use self::imports::Watch;
 pub use self::layout::Move;

@@ -94,6 +94,14 @@ serve n1
 cable n1 up
 wait $!
 
+# While a host takes no replica, a disk can begin with one copy.
+soon n1 blkrepl node drain n2 --force
+fails '2 copies need' pve n1 alloc_image 104 raw - 4096
+MIN_COPIES=1 gives vm-104-disk-0 pve n1 alloc_image 104 raw - 4096
+pve n1 status | grep -x '[1-9][0-9]* [1-9][0-9]* [0-9]* 1'
+pve n1 free_image vm-104-disk-0
+n1 blkrepl node undrain n2
+
 # Removal.
 for name in $disk base-102-disk-0 vm-103-disk-0; do pve n2 free_image $name; done
 gives '' pve n2 list_images

@@ -20,7 +20,7 @@ $SIG{__WARN__} = sub ($text) { $text =~ /^blkrepl:/ ? print STDERR $text : die $
 require BlkreplPlugin;
 
 my ($method, @words) = @ARGV;
-my ($storage, $config) = ($ENV{STORAGE} // 'vms', { pool => $ENV{POOL} // 'fast' });
+my ($storage, $config) = ($ENV{STORAGE} // 'vms', { pool => $ENV{POOL} // 'fast', 'min-copies' => $ENV{MIN_COPIES} });
 my %special = ('-' => undef, '<' => \*STDIN, '>' => \*STDOUT);
 @words = map { exists $special{$_} ? $special{$_} : $_ } @words;
 my @first = $method =~ /^(path|volume_has_feature)$/ ? ($config, shift @words, $storage)

@@ -6,8 +6,9 @@ mod saved;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use blkrepl_api::capacity::CapacityView;
+use blkrepl_api::client;
 use blkrepl_api::request::Hello;
-use blkrepl_api::{capacity, client};
 use blkrepl_device::activation;
 use blkrepl_host::log;
 use clap::Subcommand;
@@ -73,11 +74,13 @@ impl GuestCommand {
 /// While a node is away, the others tell how full the pool is.
 fn room(invocation: &Invocation, copies: u8, pool: Option<&str>) -> Result<()> {
     ensure!(client::ask(&invocation.socket, &Hello {}, ROOM_TIMEOUT)?.has_quorum, "this node has no quorum");
-    let nodes = client::partial_status(&invocation.socket, &[], ROOM_TIMEOUT)?.nodes;
-    let measured = capacity::of(&nodes, pool, 1, |_| 1).0;
-    ensure!(measured > 0 || pool.is_none(), "no node that answers has this pool; see `blkrepl pool list`");
-    let copies = copies.min(measured.try_into().unwrap_or(u8::MAX));
-    let size = capacity::of(&nodes, pool, copies, |it| it.size_bytes).0;
-    let free = capacity::of(&nodes, pool, copies, |it| it.free_bytes).0;
+    let mut room = client::capacity(&invocation.socket, pool, copies, ROOM_TIMEOUT)?;
+    if room.nodes < copies.into() {
+        // The guests on a storage can start even if too few nodes take a new disk.
+        let nodes = client::partial_status(&invocation.socket, &[], ROOM_TIMEOUT)?.nodes;
+        room = CapacityView::of_disks(&nodes, pool, copies);
+    }
+    ensure!(room.nodes > 0 || pool.is_none(), "no node that answers has this pool; see `blkrepl pool list`");
+    let CapacityView { size_bytes: size, free_bytes: free, .. } = room;
     invocation.print(&json!({"size": size, "free": free}), || format!("{size} {free}"))
 }

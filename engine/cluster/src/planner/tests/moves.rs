@@ -115,6 +115,25 @@ fn a_rebalance_waits_only_for_the_volumes_that_fall_out_of_sync_after_it_has_beg
     }
 }
 
+#[test]
+fn a_platform_is_told_only_the_room_that_a_new_volume_could_get() {
+    let mut b = Bench::new("aaa", [(40, vec![0, 1])]);
+    b.sizes = (0..3).map(|at| ((node(at), None), 100 * MIB)).collect();
+    let mib = |b: &Bench, pool| {
+        let room = capacity(&Ledger::new(&b.c.state, &b.facts().rooms.unwrap()), pool, 2);
+        (room.nodes, [room.size, room.available, room.largest].map(|bytes| bytes / MIB))
+    };
+    assert_eq!([mib(&b, None), mib(&b, Some("fast"))], [(3, [150, 110, 60]), (0, [0; 3])]);
+    b.c.must(ClusterOp::Job(JobOp::Close(node(2))));
+    assert_eq!(mib(&b, None), (2, [100, 60, 60]));
+    b.add_pool("fast", &[0, 1]);
+    b.sizes.extend((0..2).map(|at| ((node(at), Some("fast".into())), 100 * MIB)));
+    let limits = crate::pools::PoolLimits { overbook_percent: 50, ..Default::default() };
+    b.c.must(ClusterOp::Pool(PoolOp::Limit { name: "fast".into(), limits }));
+    assert_eq!(mib(&b, Some("fast")), (2, [100, 50, 50]));
+    assert_eq!(capacity(&Ledger::new(&b.c.state, &b.facts().rooms.unwrap()), Some("fast"), 2).free, 50 * MIB);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
