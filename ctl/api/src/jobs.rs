@@ -165,9 +165,14 @@ impl WishView {
 
     /// The wish in words.
     pub fn words(&self) -> String {
-        let mut text = if self.copies == 1 { "1 copy".into() } else { format!("{} copies", self.copies) };
+        let mut text = copies_text(self.copies);
         text.extend(self.pool.as_ref().map(|pool| format!(" in pool {pool}")));
         text.extend((!self.nodes.is_empty()).then(|| format!(", on {}", self.nodes.join(", "))));
         text
     }
+}
+
+/// A number of copies in words.
+pub fn copies_text(copies: usize) -> String {
+    if copies == 1 { "1 copy".into() } else { format!("{copies} copies") }
 }

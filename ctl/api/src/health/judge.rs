@@ -351,12 +351,12 @@ impl Judge<'_> {
                 wish.copies,
                 waits(volume)
             );
-            self.add(
-                K::CopiesMissing,
-                name,
-                text,
-                "the cluster adds a copy as soon as a data node can take it",
+            let advice = format!(
+                "the cluster adds a copy as soon as a data node can take it; to do without, type `blkrepl volume set \
+                 {name} --copies {}`",
+                volume.replicas.len()
             );
+            self.add(K::CopiesMissing, name, text, advice);
         } else if let [only] = &volume.replicas[..] {
             let text = format!("volume {name} has one copy, so it stops if {} fails", only.node);
             self.add(

@@ -524,3 +524,17 @@ impl From<NodePath> for String {
         format!("{node}:{}", path.display())
     }
 }
+
+/// Change how many copies a volume is to have. The cluster adds the missing ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct VolumeCopies {
+    /// Name of the volume.
+    pub volume: String,
+    /// The number, which cannot be below that of its present replicas.
+    pub copies: u8,
+    /// Only check the request, and report what would be done.
+    #[serde(default)]
+    pub dry_run: bool,
+}

@@ -27,7 +27,7 @@ pub(crate) struct ExportArgs {
 
 impl ExportArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let mut setup = Present::certain(invocation)?.setup;
+        let mut setup = Present::certain(invocation)?.wished();
         if !self.secrets {
             setup.hide_secrets();
         }

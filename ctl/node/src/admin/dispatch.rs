@@ -183,6 +183,7 @@ routes! { |r, cluster, ops, historian, runner|
     VolumeAdopt => adopt::create(ops, r).await,
     VolumeFill => fill::set(ops, r).await,
     VolumeRelease => release::release(ops, &r.volume, r.to_drbd).await,
+    VolumeCopies => settings::set_copies(ops, r).await,
     VolumeSet => retried(cluster, &r.volume, || settings::set(ops, r)).await,
     Secure => security::secure(ops).await,
     CheckLocalUsers => security::check_local_users(ops).await,

@@ -9,6 +9,7 @@ use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::placement::{NO_ZONE, PlacementOp, Relocation};
 use crate::state::pools::PoolOp;
+use crate::state::wish::Wish;
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) -> Effect {
     if state.level < op.level() {
@@ -30,6 +31,23 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
         }
         PlacementOp::Wish(volume, wish) => {
             wish.check()?;
+            find(state, volume)?.wish = Some(wish);
+            Ok(None)
+        }
+        PlacementOp::Copies(volume, copies) => {
+            let record =
+                state.volumes.get(&volume).ok_or_else(|| Refused::NoSuchVolume(volume.to_string()))?;
+            let old = state.wish(record).into_owned();
+            let has = state.wish_of_layout(record).copies;
+            let wish = Wish { copies, ..old.clone() };
+            wish.check()?;
+            if copies < has && copies != old.copies {
+                return Err(Refused::WrongState(format!(
+                    "volume {0} has {has} replicas; for fewer, choose one with `blkrepl volume remove-replica {0} \
+                     --on NODE`",
+                    record.name
+                )));
+            }
             find(state, volume)?.wish = Some(wish);
             Ok(None)
         }

@@ -38,6 +38,8 @@ pub enum PlacementOp {
     },
     /// Sets the wish of a volume.
     Wish(VolumeId, Wish),
+    /// Changes the number of copies in that wish. It removes no replica, so it cannot go below their number.
+    Copies(VolumeId, usize),
 }
 
 impl PlacementOp {
@@ -45,14 +47,14 @@ impl PlacementOp {
     pub(crate) fn level(&self) -> Level {
         match self {
             Self::Zone(..) | Self::FollowWriter(..) | Self::Relocate { .. } => Level::FLEET,
-            Self::Wish(..) => Level::JOBS,
+            Self::Wish(..) | Self::Copies(..) => Level::JOBS,
         }
     }
 
     /// True if the operation sets an option of a volume, and so may be committed together with its other settings.
     pub(crate) fn describes_a_volume(&self) -> bool {
         match self {
-            Self::FollowWriter(..) | Self::Wish(..) => true,
+            Self::FollowWriter(..) | Self::Wish(..) | Self::Copies(..) => true,
             Self::Zone(..) | Self::Relocate { .. } => false,
         }
     }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
+use blkrepl_api::jobs::copies_text;
+use blkrepl_api::request::{
+    ReplicaAdd, ReplicaRemove, VolumeCopies, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet,
+};
 use blkrepl_api::size::exact_size;
 use blkrepl_api::{NodeKind, NodePath, VolumeSpec, labels, word};
 use blkrepl_cluster::{Level, Mistake};
@@ -234,10 +237,8 @@ fn move_replicas(
     if !draft.options.deletes {
         draft.plan.report.kept.extend(removed.drain(..).map(|node| format!("replica of {name} on {node}")));
     }
-    if new.copies.is_some_and(|wanted| usize::from(wanted) != copies) {
-        let note =
-            format!("volume {name}: `copies` applies only to a new volume; name its nodes in `replicas`");
-        draft.plan.report.notes.push(note);
+    if let Some(wanted) = new.copies.filter(|wanted| usize::from(*wanted) != copies) {
+        change_copies(draft, name, wanted, old.replicas.len());
     }
     let mut after = BTreeMap::new();
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
@@ -272,6 +273,23 @@ fn move_replicas(
         draft.step(Step::OnVolume(name.into(), request(false)));
     }
     after
+}
+
+/// Lets a volume that `has` so many replicas wish for another number. Only an operator chooses a replica that goes.
+fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, has: usize) {
+    let why = if draft.present.status.feature_level < u32::from(Level::JOBS) {
+        "below feature level 13, `copies` applies only to a new volume"
+    } else if usize::from(copies) < has {
+        "`copies` removes no replica"
+    } else {
+        draft.plan.report.remark("volume", name, format!("keeps {} from now on", copies_text(copies.into())));
+        return draft.step(Step::Change(VolumeCopies { volume: name.into(), copies, dry_run: false }.into()));
+    };
+    draft
+        .plan
+        .report
+        .notes
+        .push(format!("volume {name} keeps its {has} replicas: {why}; name its nodes in `replicas`"));
 }
 
 fn check_count(draft: &mut Draft<'_>, volume: &str, replicas: usize) {

@@ -13,7 +13,7 @@ pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<Strin
     let names = Vec::from_iter(views.iter().map(|view| &*view.name));
     let is_meant = |name: &String| names.contains(&&**name);
     let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, .. } =
-        Present::with_volumes(invocation, &names)?.setup;
+        Present::with_volumes(invocation, &names)?.wished();
     volumes.retain(|name, _| is_meant(name));
     services.retain(|_, service| service.spec.volumes.iter().any(|used| is_meant(&used.name)));
     schedules.retain(|first, schedule| is_meant(first) || schedule.with.iter().any(is_meant));

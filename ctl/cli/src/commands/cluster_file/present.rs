@@ -3,6 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use blkrepl_api::intent::IntentView;
+use blkrepl_api::jobs::WishView;
 use blkrepl_api::mirrors::{MirrorRole, MirrorView};
 use blkrepl_api::security::ClientView;
 use blkrepl_api::{Refusal, RefusalKind, SharingWord, StatusView, VolumeView, request};
@@ -37,6 +38,16 @@ impl Present {
     /// As [`Self::ask`], but the setup may lack other volumes than these, and has neither clients nor risks.
     pub(crate) fn with_volumes(invocation: &Invocation, volumes: &[&str]) -> Result<Self, Refusal> {
         Self::of(invocation.ask(&request::Intent {})?, invocation.partial_status(volumes)?, Vec::new())
+    }
+
+    /// The setup with what was wanted of each volume, in place of where its replicas happen to lie.
+    pub(crate) fn wished(mut self) -> Setup {
+        for view in &self.status.volumes {
+            if let (Some(wish), Some(volume)) = (&view.wish, self.setup.volumes.get_mut(&view.name)) {
+                follow_wish(volume, wish);
+            }
+        }
+        self.setup
     }
 
     fn of(intent: IntentView, status: StatusView, clients: Vec<ClientView>) -> Result<Self, Refusal> {
@@ -95,6 +106,20 @@ impl Present {
             accepted,
         };
         Ok(Self { setup, status, no_quorum })
+    }
+}
+
+/// A file names either all nodes of a volume or none. A replica on a disk of its own needs its node to be named.
+fn follow_wish(volume: &mut Volume, wish: &WishView) {
+    if wish.names(&wish.nodes) {
+        let place = |node: &String| volume.place(node).or(wish.pool.as_ref()).cloned();
+        let replicas = wish.nodes.iter().map(|node| (node.clone(), place(node))).collect();
+        *volume = volume.clone().with_replicas(replicas);
+    } else if !volume.storage.values().any(|place| place.starts_with('/')) {
+        volume.replicas.clear();
+        volume.storage.clear();
+        volume.copies = wish.copies.try_into().ok();
+        volume.pool = wish.pool.clone().or(volume.pool.take());
     }
 }
 

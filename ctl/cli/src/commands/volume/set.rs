@@ -32,6 +32,10 @@ use crate::run::{ConfirmArgs, Invocation};
 pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
     request: request::VolumeSet,
+    /// The number of replicas that the volume is to have. The cluster chooses the nodes of those that it lacks. To
+    /// remove one, use `volume remove-replica`.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=8))]
+    copies: Option<u8>,
     /// The space for snapshots on each replica, such as 50GiB. It can grow, but not shrink. `none` frees it, and
     /// deletes all snapshots and bookmarks [initially: none; the first snapshot reserves some].
     #[arg(long, value_name = "SIZE|none", value_parser = parse_snapshot_space)]
@@ -64,15 +68,20 @@ impl VolumeSetArgs {
         let volume = &self.request.volume;
         let has_others = !spec.is_empty();
         let others = request::VolumeSet { volume: volume.clone(), spec };
-        if !has_others && self.snapshot_space.is_none() && self.snapshot_limit.is_none() {
+        if !has_others
+            && self.copies.is_none()
+            && self.snapshot_space.is_none()
+            && self.snapshot_limit.is_none()
+        {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(Refusal::invalid(text).into());
         }
         if has_others && self.confirm.is_dry_run() {
-            let text = "--dry-run works only with --snapshot-space alone, or with --snapshot-limit";
+            let text =
+                "--dry-run works only with --snapshot-space alone, or with --snapshot-limit or --copies";
             return Err(Refusal::invalid(text).into());
         }
-        // Each request for the snapshot space with its flag, as it is tried and as it is sent.
+        // Each further request with its flag, as it is tried and as it is sent.
         let mut further: Vec<(&str, Request, Request)> = Vec::new();
         if let Some(size) = self.snapshot_space {
             let space = |dry_run| request::SnapshotSpace { volume: volume.clone(), size, dry_run };
@@ -89,6 +98,10 @@ impl VolumeSetArgs {
             // goes before a new space, and `none` goes after it.
             let at = if size == 0 || self.snapshot_space == Some(0) { further.len() } else { 0 };
             further.insert(at, ("--snapshot-limit", limit(true), limit(self.confirm.is_dry_run())));
+        }
+        if let Some(copies) = self.copies {
+            let request = |dry_run| request::VolumeCopies { volume: volume.clone(), copies, dry_run }.into();
+            further.push(("--copies", request(true), request(self.confirm.is_dry_run())));
         }
         // Try them first, so that a refusal of any request leaves everything unchanged.
         if has_others || further.len() > 1 {

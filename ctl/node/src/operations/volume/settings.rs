@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use blkrepl_api::checksums::{blocks, switch_word};
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::VolumeSet;
+use blkrepl_api::jobs::copies_text;
+use blkrepl_api::request::{VolumeCopies, VolumeSet};
 use blkrepl_api::security::grants;
 use blkrepl_api::{Done, OptionsView, Refusal, RefusalKind, SettingsView, SharingWord, VolumeSpec, labels};
 use blkrepl_cluster::mirrors::OFFER_LABEL;
-use blkrepl_cluster::{ClusterOp, VolumeRecord};
-use blkrepl_membership::cluster::lookup::find_volume;
+use blkrepl_cluster::placement::PlacementOp;
+use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
+use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 use blkrepl_membership::events::NewEvent;
 
 use super::{clients, spec};
@@ -55,6 +57,29 @@ pub(crate) async fn set(
         texts.extend(confirm(ops, |other| other.id == volume).await);
     }
     Ok(done(&ops.cluster, volume, texts.join("; ")))
+}
+
+/// Changes the number of copies in a volume's wish.
+pub(crate) async fn set_copies(ops: &Arc<Operations>, request: &VolumeCopies) -> Result<Done, Refusal> {
+    let VolumeCopies { volume: ref name, copies, dry_run } = *request;
+    let state = ops.state();
+    check_level(&state, Level::JOBS, "record the copies of a volume")?;
+    let record = find_volume(&state, name)?;
+    let op = ClusterOp::Placement(PlacementOp::Copies(record.id, copies.into()));
+    ops.cluster.judge(op.clone())?;
+    let mut text = format!(
+        "volume {name} {} {}",
+        if dry_run { "would keep" } else { "keeps" },
+        copies_text(copies.into())
+    );
+    if usize::from(copies) > record.replicas.len() {
+        text += "; the cluster adds those that it lacks as soon as a node can take them, and health warns until then";
+    }
+    if !dry_run {
+        ops.cluster.submit(op).await?;
+        ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
+    }
+    Ok(done(&ops.cluster, record.id, text))
 }
 
 /// A sentence for each part of a change, with the kind of its event if it gets one.

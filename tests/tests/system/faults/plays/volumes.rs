@@ -78,6 +78,10 @@ pub(super) fn grow_and_verify(operator: &mut Operator<'_>) -> Result<()> {
     operator.world.wait("the settings", || {
         is(&operator.world.status(Near)?, &name, is_set).then_some(()).context("they are the old ones")
     })?;
+    let copies = operator.world.status(Near)?.volume(&name)?.more["wish"]["copies"].as_u64();
+    if let Some(copies) = copies {
+        operator.must(Near, &format!("volume set {name} --copies {copies}"))?;
+    }
     operator.must(Near, &format!("volume verify {name}"))?;
     operator.must(Near, &format!("volume verify {name} --repair")).map(drop)
 }

@@ -48,11 +48,9 @@ impl Restore<'_> {
         if has_pool && wanted.pool.is_none() {
             wanted.pool.clone_from(&old.pool);
         }
-        if wanted.replicas.is_empty()
-            && wanted.disks.is_empty()
-            && (1..nodes.len()).contains(&old.replicas.len())
-        {
-            wanted.copies = wanted.copies.or(u8::try_from(old.replicas.len()).ok());
+        let copies = old.copies.map_or(old.replicas.len(), usize::from);
+        if wanted.replicas.is_empty() && wanted.disks.is_empty() && (1..nodes.len()).contains(&copies) {
+            wanted.copies = wanted.copies.or(u8::try_from(copies).ok());
         }
     }
 
