@@ -481,6 +481,7 @@ impl ClusterOp {
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             Self::Security(SecurityOp::AddClient { client, .. }) if client.issuer.is_some() => Level::ISSUERS,
             Self::Security(SecurityOp::AddClient { client, .. }) if client.role.is_some() => Level::FLEET,
+            Self::Security(SecurityOp::LowerRole(..)) => Level::JOBS,
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),
             Self::Backup(op) => op.level(),

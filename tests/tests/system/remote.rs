@@ -11,6 +11,7 @@ use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proc::{Proc, missing, refused, run_ok};
 use blkrepl_tests::remote::{Remote, add, typed};
 use blkrepl_tests::report::skipped;
+use blkrepl_tests::status;
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -31,6 +32,8 @@ fn sample(all: &Value, part: &Value, name: &str) -> Value {
             "NodePath" => json!("n1:/none"),
             "Retention" => json!("1x1d"),
             "ServiceAction" => json!("stop"),
+            "ClientRole" => json!("viewer"),
+            "JobState" => json!("running"),
             other => sample(all, &all["$defs"][other], name),
         };
         part["properties"]["op"].get("const").into_iter().for_each(|op| value["op"] = op.clone());
@@ -321,5 +324,32 @@ fn a_viewer_that_may_not_read_does_not_wait_for_another_primary() {
         set_up(fleet, &["n1"])?;
         fleet.json("n1", "snapshot create db@a")?;
         refused(&typed(fleet, "viewer", "snapshot send db@a")?, &["cannot read db@a", "may use no volume"])
+    });
+}
+
+#[test]
+fn a_remote_apply_is_denied_at_once_or_may_even_lower_its_own_role() {
+    with_fleet("remote_apply", |fleet| {
+        set_up(fleet, &["n1"])?;
+        let file = fleet.home("cluster.toml");
+        let apply = |flag: &str| typed(fleet, "operator", &format!("apply {} {flag}", file.display()));
+        let allowed = "[client.operator]\nrole = 'viewer'\n[volume.db]\nsize = '2MiB'\n";
+        fs::write(
+            &file,
+            format!("{allowed}[service.db]\nvolume = 'db'\nstart = 'exec:true'\nstopped = true"),
+        )?;
+        ["--dry-run", "--yes"]
+            .iter()
+            .try_for_each(|flag| refused(&apply(flag)?, &["service db", "on a node"]))?;
+        ensure!(fleet.json("n1", "volume show db")?["size"] == 1 << 20);
+        fs::write(&file, allowed)?;
+        apply("--yes")?.ok()?;
+        ensure!(fleet.json("n1", "volume show db")?["size"] == 2 << 20);
+        refused(&typed(fleet, "operator", "volume resize db --size 3MiB")?, &["role viewer"])?;
+        let raise = json!({"op": "client_set", "client": "host", "role": "provisioner"});
+        let refusal =
+            status::ask::<Value>(&fleet.home("n1/admin.sock"), &raise).err().context("it is raised")?;
+        ensure!(format!("{refusal:#}").contains("further rights"), "{refusal:#}");
+        Ok(())
     });
 }

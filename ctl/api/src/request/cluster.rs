@@ -50,6 +50,9 @@ pub struct Greeting {
     pub has_quorum: bool,
     /// The control address of each node that takes requests, by name.
     pub nodes: BTreeMap<String, String>,
+    /// The name of the sender, if it is a client with a role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }
 
 /// A host says that it runs. The reply is false if the node has no quorum, so that the host should ask another.
@@ -271,6 +274,17 @@ pub struct ClientAdd {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Clients {}
+
+/// Give a client a role with only some of its present rights. It keeps its certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClientSet {
+    /// Name of the client.
+    pub client: String,
+    /// The role.
+    pub role: ClientRole,
+}
 
 /// Remove a client, which ends its access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]

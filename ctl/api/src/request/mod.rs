@@ -246,6 +246,7 @@ requests! {
     Rotate { force } -> Done, Change, FullNode, Local;
     ClientAdd { client, volumes, valid_s, replace, role, public_key: _ } -> ClientFiles, Change, FullNode, Operators;
     Clients {} -> Vec<ClientView>, Look(Nowhere), AnyNode, Operators;
+    ClientSet { client, role } -> Done, Change, FullNode, Operators;
     ClientRemove { client } -> Done, Change, FullNode, Operators;
     VolumeResize { volume, size } -> Done, Change, FullNode, Provisioners;
     SnapshotSpace { volume, size, dry_run } -> Done, Change, FullNode, Provisioners;

@@ -116,6 +116,7 @@ fn greeting(cluster: &Cluster) -> Greeting {
         node: cluster.config.name.clone(),
         has_quorum: cluster.has_lease() && !cluster.is_stopping(),
         nodes: blkrepl_api::remote::addresses(&cluster.state()),
+        client: asker::client().map(|client| client.name),
     }
 }
 
@@ -190,6 +191,7 @@ routes! { |r, cluster, ops, historian, runner|
     Rotate => rotate::rotate(ops, r.force).await,
     ClientAdd => certificates::add_client(ops, r.clone()).await,
     Clients => Ok(ClientView::all(&cluster.state())),
+    ClientSet => certificates::set_role(ops, r).await,
     ClientRemove => certificates::remove_client(ops, r.client.clone()).await,
     VolumeResize => resize::resize(ops, &r.volume, r.size).await,
     SnapshotSpace => snapshot_space::set(ops, r).await,

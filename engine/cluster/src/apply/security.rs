@@ -111,6 +111,15 @@ fn change_clients(
                 client.issuer = Some(Issuer::Removed(name.clone()));
             }
         }
+        SecurityOp::LowerRole(name, role) => {
+            let client = all.get_mut(&name).ok_or_else(|| unknown(&name))?;
+            if !client.role.is_some_and(|old| old.includes(role)) {
+                return Err(Refused::WrongState(format!(
+                    "{name} would get further rights; `blkrepl client add {name} --replace --role ROLE` gives those"
+                )));
+            }
+            client.role = Some(role);
+        }
         SecurityOp::Allow { volume, clients } => {
             for client in all.values_mut() {
                 client.volumes.remove(&volume);

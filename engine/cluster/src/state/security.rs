@@ -109,6 +109,14 @@ pub enum ClientRole {
     Operator,
 }
 
+impl ClientRole {
+    /// True if this role has all rights of the `other` one. A viewer sees more than a host or a provisioner does.
+    #[must_use]
+    pub fn includes(self, other: Self) -> bool {
+        self == other || self == Self::Operator || (self, other) == (Self::Provisioner, Self::Host)
+    }
+}
+
 /// What a client may do with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -154,6 +162,8 @@ pub enum SecurityOp {
     },
     /// Remove the client with this name, so that its certificate is no longer accepted.
     RemoveClient(String),
+    /// Give the client with this name a role that its present role includes. It keeps its key and its volumes.
+    LowerRole(String, ClientRole),
     /// Replace the list of clients that may use a volume.
     Allow {
         /// The volume.

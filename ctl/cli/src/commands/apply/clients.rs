@@ -6,8 +6,9 @@ use std::path::Path;
 
 use blkrepl_api::VolumeSpec;
 use blkrepl_api::events::wall_ms;
-use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
+use blkrepl_api::request::{ClientAdd, ClientRemove, ClientSet, VolumeSet};
 use blkrepl_api::security::{Access, ClientRole};
+use blkrepl_cluster::Level;
 
 use super::draft::Draft;
 use super::step::Step;
@@ -33,21 +34,11 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                          --valid TIME` issues another certificate"
                     ));
                 }
-                if takes_rights_away(old.role, new.role) {
-                    draft.plan.report.notes.push(format!(
-                        "client {name} keeps more rights than the file names, because `role` applies only to a new \
-                         client; run `blkrepl client add {name} --replace --role ROLE` to take them away"
-                    ));
-                } else if old.role != new.role {
-                    draft.plan.report.notes.push(format!(
-                        "client {name}: `role` applies only to a new client; `blkrepl client add {name} --replace \
-                         --role ROLE` changes it"
-                    ));
-                }
+                let role = change_role(draft, name, old.role, new.role);
                 draft
                     .target
                     .clients
-                    .insert(name.clone(), Client { expires: old.expires, role: old.role, ..new.clone() });
+                    .insert(name.clone(), Client { expires: old.expires, role, ..new.clone() });
                 if files::unfinished(&dir).is_none() {
                     continue;
                 }
@@ -87,10 +78,34 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// True if the file names a role that lacks rights which the client has.
-fn takes_rights_away(old: Option<ClientRole>, new: Option<ClientRole>) -> bool {
-    old.zip(new)
-        .is_some_and(|(old, new)| old != new && old != ClientRole::Viewer && new != ClientRole::Operator)
+/// Takes the rights away that the file does not name, and returns the role afterwards. A file gives no more rights to a
+/// client that exists, because an old file would undo a revocation.
+fn change_role(
+    draft: &mut Draft<'_>,
+    name: &str,
+    old: Option<ClientRole>,
+    new: Option<ClientRole>,
+) -> Option<ClientRole> {
+    if old == new {
+        return old;
+    }
+    let command = format!("`blkrepl client add {name} --replace --role ROLE`");
+    let has_level = draft.present.status.feature_level >= u32::from(Level::JOBS);
+    let note = match (old, new) {
+        (Some(old), Some(role)) if old.includes(role) && has_level => {
+            draft.step(Step::Change(ClientSet { client: name.into(), role }.into()));
+            return new;
+        }
+        (Some(old), Some(role)) if !role.includes(old) => {
+            format!("client {name} keeps more rights than the file names; {command} takes them away")
+        }
+        (Some(_), None) => {
+            format!("client {name} keeps its role, which the file does not name; {command} changes it")
+        }
+        _ => format!("client {name} gets no further rights from a file; {command} changes its role"),
+    };
+    draft.plan.report.notes.push(note);
+    old
 }
 
 /// A volume that no `owns` names keeps its owner, because a provisioner creates volumes after the file was written.

@@ -27,6 +27,8 @@ mod zones;
 
 use std::path::PathBuf;
 
+use blkrepl_api::remote::Folder;
+use blkrepl_api::request::Hello;
 use blkrepl_host::args::{local_path, path};
 use blkrepl_host::console;
 use clap::Args;
@@ -79,8 +81,12 @@ impl ApplyArgs {
             waits: !self.no_wait,
             client_dir,
         };
-        let Plan { mut report, trials, steps } =
+        let Plan { mut report, trials, mut steps } =
             Plan::new(&wanted, places, &Present::certain(invocation)?, &options)?;
+        if Folder::of(&invocation.socket).is_some() {
+            // A node of an earlier release does not tell the name.
+            step::fit_to_client(&mut steps, &invocation.ask(&Hello {})?.client.unwrap_or_default())?;
+        }
         for trial in &trials {
             step::try_out(invocation, trial)?;
         }

@@ -1,11 +1,14 @@
 //! Takes the steps of a plan, one after the other, with the requests that the single commands use.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blkrepl_api::client::{self, ANSWER_TIMEOUT, time_to_create};
-use blkrepl_api::request::{ClientAdd, VolumeCreate};
+use blkrepl_api::health::listed;
+use blkrepl_api::request::{ClientAdd, ClientRemove, ClientSet, VolumeCreate};
+use blkrepl_api::security::ClientRole;
 use blkrepl_api::services::{ServiceAction, ServiceState};
-use blkrepl_api::{Done, Refusal, Request, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, Request, request};
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Grace;
 
@@ -32,6 +35,44 @@ pub(super) enum Step {
         services: Vec<String>,
         awaited: Vec<String>,
     },
+}
+
+impl Step {
+    fn request(&self) -> Option<Request> {
+        match self {
+            Self::Create(request) => Some(request.clone().into()),
+            Self::OnVolume(_, request) | Self::Change(request) => Some(request.clone()),
+            Self::AddClient(request, _) => Some(request.clone().into()),
+            Self::Stop { .. } | Self::Start { .. } => None,
+        }
+    }
+}
+
+/// For a command on another machine: fails unless its role may take every step, and moves the step to the end that
+/// takes its own rights away. So the command is never denied half way. Only an operator gets as far as a plan.
+pub(super) fn fit_to_client(steps: &mut [Step], name: &str) -> Result<(), Refusal> {
+    let mut denied = BTreeSet::new();
+    for request in steps.iter().filter_map(Step::request) {
+        if request.check_role(name, ClientRole::Operator).is_err() {
+            let fields = serde_json::to_value(&request).map_err(Refusal::failed)?;
+            let words =
+                ["op", "name", "volume", "pool", "client"].into_iter().filter_map(|key| fields[key].as_str());
+            denied.insert(Vec::from_iter(words.take(2)).join(" ").replacen('_', " ", 1));
+        }
+    }
+    if !denied.is_empty() {
+        return Err(RefusalKind::Denied.with(format!(
+            "the file needs changes that no role may make ({}); type the command on a node. Nothing was changed",
+            listed(&Vec::from_iter(denied))
+        )));
+    }
+    steps.sort_by_key(|step| match step {
+        Step::Change(
+            Request::ClientRemove(ClientRemove { client }) | Request::ClientSet(ClientSet { client, .. }),
+        ) => client == name,
+        _ => false,
+    });
+    Ok(())
 }
 
 /// Sends a dry run, and fails if the node refuses it.

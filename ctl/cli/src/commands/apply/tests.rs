@@ -377,10 +377,29 @@ fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
 }
 
 #[test]
-fn a_file_that_lowers_a_role_is_told_that_the_rights_stay() {
-    let present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
+fn a_file_takes_rights_away_but_gives_none() {
+    let mut present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
     let file = "[client.alice]\nrole = 'viewer'\n[client.bob]\nrole = 'operator'";
+    assert_eq!(steps(&present, file, false), "client_set alice");
+    assert!(plan(&present, file, false).unwrap().report.text().contains("+ role = \"viewer\""));
+    let host = cluster("[client.web]\nrole = 'host'");
+    for role in ["viewer", "provisioner", "operator"] {
+        assert_eq!(steps(&host, &format!("[client.web]\nrole = '{role}'"), false), "");
+    }
+    present.status.feature_level = u32::from(Level::JOBS) - 1;
     let notes = plan(&present, file, false).unwrap().report.notes;
     let warned = Vec::from_iter(notes.iter().filter(|note| note.contains("keeps more rights")));
     assert!(matches!(warned[..], [note] if note.contains("client add alice --replace --role")), "{notes:?}");
+}
+
+#[test]
+fn a_command_on_another_machine_is_denied_at_once_or_not_at_all() {
+    let present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'operator'");
+    let fitted = |file| {
+        let mut steps = plan(&present, file, true).unwrap().steps;
+        super::step::fit_to_client(&mut steps, "alice").map(|()| format!("{:?}", steps.last()))
+    };
+    let why = fitted("[volume.db]\nsize = '1MiB'\n[service.db]\nvolume = 'db'\nstart = ['db']").unwrap_err();
+    assert!(why.text.contains("(service db)"), "{why}");
+    assert!(fitted("[volume.db]\nsize = '1MiB'").unwrap().contains("alice"));
 }

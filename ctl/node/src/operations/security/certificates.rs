@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::health::listed;
 use blkrepl_api::issued::Issued;
-use blkrepl_api::request::ClientAdd;
+use blkrepl_api::request::{ClientAdd, ClientSet};
 use blkrepl_api::security::ClientFiles;
-use blkrepl_api::{Done, Refusal, RefusalKind, remote};
+use blkrepl_api::{Done, Refusal, RefusalKind, remote, word};
 use blkrepl_cluster::security::{Access, ClientRecord, ClientRole, Issuer, SecurityOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_membership::cluster::asker;
@@ -114,6 +114,18 @@ pub(crate) async fn check_clients(
     names.find(|name| !is_known(name)).map_or(Ok(()), |name| {
         Err(RefusalKind::NotFound.with(format!("no client is named '{name}'; see `blkrepl client list`")))
     })
+}
+
+pub(crate) async fn set_role(ops: &Arc<Operations>, request: &ClientSet) -> Result<Done, Refusal> {
+    let ClientSet { client: name, role } = request;
+    check_clients(ops, [name].into_iter()).await?;
+    let before = ops.state();
+    check_level(&before, Level::JOBS, "change the role of a client")?;
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::LowerRole(name.clone(), *role))).await?;
+    let mut lines = vec![format!("client {name} has the role {}", word(*role))];
+    lines.extend(confirm(ops, |_| true).await);
+    lines.extend(left_by(ops, &before, name));
+    Ok(Done::of_cluster(lines.join("\n")))
 }
 
 pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result<Done, Refusal> {
