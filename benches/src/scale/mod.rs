@@ -13,6 +13,7 @@
 //! depth     latency against requests in flight
 //! dirty     memory and latency against how much a missing peer lacks
 //! volumes   creation, idle cost, status, failover and restart against the number of volumes
+//! planning  the leader's lease and idle cost in the largest cluster
 //! writers   CPU per write, with a volume for each writer and with one for all; 256 connections
 //! written   writes per second against the area that is written to
 //! fresh     first writes to sparse and to allocated files
@@ -28,6 +29,7 @@ mod depth;
 mod dirty;
 mod exchange;
 mod fresh;
+mod planning;
 mod report;
 mod size;
 mod volumes;
@@ -68,11 +70,12 @@ pub struct ScaleOptions {
 type Part = fn(&ScaleOptions, &mut Report) -> Result<()>;
 
 /// All parts, in the order in which they run.
-const PARTS: [(&str, Part); 9] = [
+const PARTS: [(&str, Part); 10] = [
     ("size", size::measure),
     ("depth", depth::measure),
     ("dirty", dirty::measure),
     ("volumes", volumes::measure),
+    ("planning", planning::measure),
     ("writers", writers::measure),
     ("written", written::measure),
     ("fresh", fresh::measure),

@@ -19,9 +19,9 @@ const COUNTS_QUICK: [usize; 2] = [4, 10];
 /// Bytes that are touched of a volume.
 pub(super) const TOUCHED: u64 = 256 << 10;
 /// How long the idle cluster is watched.
-const IDLE: Duration = Duration::from_secs(10);
+pub(super) const IDLE: Duration = Duration::from_secs(10);
 /// After so long without a write, a volume rests.
-const REST: Duration = Duration::from_secs(21);
+pub(super) const REST: Duration = Duration::from_secs(21);
 /// The longest wait for all volumes.
 pub(super) const LIMIT: Duration = Duration::from_secs(600);
 
