@@ -149,7 +149,20 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
         let status = fleet.status("n3")?;
         let on_n2 = status.volumes.iter().filter(|it| it.name != "db" && it.replica("n2").is_ok());
         ensure!(on_n2.count() > 0, "n2 has got no replica");
-        ensure!(connect_any(&fleet.targets_of("db", &NODES), FAILOVER_LIMIT)?.read(0, 4096)? == [7; 4096]);
+
+        let leader = leader(fleet)?;
+        must(
+            fleet,
+            "n3",
+            "volume create copy --from db --replicas n1,n3 --pool slow --sharing shared --no-wait",
+        )?;
+        restart(fleet, &leader)?;
+        wait_done(fleet, "volume create copy --from db")?;
+        for name in ["db", "copy"] {
+            ensure!(
+                connect_any(&fleet.targets_of(name, &NODES), FAILOVER_LIMIT)?.read(0, 4096)? == [7; 4096]
+            );
+        }
         Ok(())
     });
 }
@@ -222,7 +235,17 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         fleet.json("n1", &format!("{create} --min-copies 1 --if-missing"))?;
         refused(&fleet.typed("n1", "volume add-replica db --on n3")?, &["n3 was emptied"])?;
         has_finding(fleet, "copies_missing", "has 1 of its 2 copies")?;
+        let file = fleet.home("cluster.toml");
+        fs::write(&file, fleet.typed("n1", "export")?.ok()?.stdout)?;
+        ensure!(fs::read_to_string(&file)?.contains("copies = 2"));
+        fleet.json("n1", "volume set db --copies 1")?;
+        ensure!(fleet.json("n1", "volume show db")?["wish"]["copies"] == 1);
+        let apply = format!("apply {}", file.display());
+        ensure!(fleet.json("n1", &apply)?["applied"] == true);
         fleet.serve("n2")?;
-        lies_on(fleet, "db", &["n1", "n2"])
+        lies_on(fleet, "db", &["n1", "n2"])?;
+        ensure!(fleet.typed("n1", "export")?.ok()?.stdout == fs::read_to_string(&file)?);
+        ensure!(fleet.json("n1", &apply)?["changes"] == json!([]));
+        refused(&fleet.typed("n1", "volume set db --copies 1")?, &["has 2 replicas", "remove-replica"])
     });
 }

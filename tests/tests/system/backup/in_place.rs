@@ -102,3 +102,50 @@ fn a_damaged_backup_changes_nothing_and_a_killed_restore_is_repeated_or_given_up
         check(&format!("@{}", text(&restored["volumes"][0]["before"])))
     });
 }
+
+#[test]
+fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_one() {
+    with_backups("backup_in_place_job", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("shop");
+        let mut models = open_shop(cluster)?;
+        json(command(cluster, "n1", dir, "backup vol0,wal --to DIR"))?;
+        let old = models[0].content.clone();
+        models[0].touch(cluster)?;
+        cluster.must("service start shop --no-wait")?;
+        // With this flag, the command itself starts the service only at its end.
+        let line = format!("{RESTORE} --despite-damage");
+        let begin = |cluster: &Cluster| Held::before_copying(command(cluster, "n1", dir, &line), top);
+        let last_is = |cluster: &Cluster, state: &str, service_is_stopped: bool| {
+            wait_for(state, SYNC_LIMIT, || {
+                let job = items(&cluster.must("job list")?).last().cloned().context("no job")?;
+                let service = cluster.must("service show shop")?;
+                let is_right = job["state"] == state && (service["state"] == "stopped") == service_is_stopped;
+                ensure!(is_right, "{job} {service}");
+                Ok(job)
+            })
+        };
+
+        begin(cluster)?.process.end(Signal::KILL, SYNC_LIMIT)?;
+        ensure!(last_is(cluster, "running", true)?["stopped"][0] == "shop");
+        ensure!(cluster.must("export")?["service"]["shop"]["stopped"].is_null());
+        let leader = text(&cluster.status_of("n1")?.more["leader"]).to_owned();
+        cluster.kill(&leader).and_then(|()| cluster.restart(&leader))?;
+        last_is(cluster, "failed", false)?;
+        cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)?;
+
+        let mut held = begin(cluster)?;
+        cluster.must("job cancel 2")?;
+        ensure!(
+            !held.process.wait(SYNC_LIMIT)?.success()
+                && held.process.output().contains("job 2 was cancelled")
+        );
+        last_is(cluster, "cancelled", false)?;
+
+        // No node can run the service here, so the command would wait for it.
+        let mut held = begin(cluster)?;
+        held.process.signal(Signal::HUP)?;
+        fs::write(held.gate.join("open"), "")?;
+        last_is(cluster, "done", false)?;
+        check_volume(cluster, "vol0", &old)
+    });
+}

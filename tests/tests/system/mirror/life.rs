@@ -2,13 +2,16 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::client::Link;
-use blkrepl_tests::cluster::FAILOVER_LIMIT;
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::Fleet;
 use blkrepl_tests::mount::{self, SmallDisk};
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::sites::{Site, VOLUMES};
+use blkrepl_tests::status::{self, items};
+use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::{MIB, Model, wait_finding, with_sites};
 
@@ -58,6 +61,8 @@ fn a_mirror_is_made_changed_and_deleted() {
         FAR.must(fleet, "snapshot create db,wal@monday")?;
         let monday = model.clone();
         FAR.must(fleet, "mirror test shop")?;
+        let job = &fleet.json(FAR.asked(), "job list")?[0];
+        ensure!(job["command"] == "mirror test shop" && job["state"] == "done", "{job}");
         refused(&FAR.ask(fleet, "mirror test shop")?, &["db-test exists"])?;
         model.check(fleet, FAR, "-test")?;
         FAR.connect(fleet, "db-test")?.write(0, &[7; 4096])?;
@@ -264,5 +269,32 @@ fn a_pass_that_outgrows_the_snapshot_space_evicts_none_of_the_standbys_snapshots
         NEAR.must(fleet, "mirror resume shop")?;
         model.check_arrives(fleet, FAR)?;
         kept.iter().try_for_each(|(name, content)| content.check(fleet, FAR, name))
+    });
+}
+
+#[test]
+fn a_rehearsal_outlives_its_command_and_the_leader() {
+    with_sites("mirror_rehearsal", [NEAR, FAR], 2 * MIB, |fleet| {
+        let mut model = Model::blank(2 * MIB);
+        model.fill(fleet, NEAR, MIB)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        FAR.wait_caught_up(fleet)?;
+        // The steps of a command that is killed as soon as its copies have begun.
+        let begin = json!({"op": "job_begin", "command": "mirror test shop", "fills": ["db-test", "wal-test"],
+            "snapshot": "db,wal@mirror-test"});
+        status::ask::<Value>(&fleet.home(FAR.asked()).join("admin.sock"), &begin)?;
+        FAR.must(fleet, "snapshot create db,wal@mirror-test")?;
+        for name in VOLUMES {
+            FAR.must(fleet, &format!("volume create {name}-test --from {name}@mirror-test --no-wait"))?;
+        }
+        FAR.kill(fleet).and_then(|()| FAR.start(fleet))?;
+        wait_for("the end of three jobs", SYNC_LIMIT, || {
+            let jobs = fleet.json(FAR.asked(), "job list")?;
+            ensure!(items(&jobs).iter().filter(|job| job["state"] == "done").count() == 3, "{jobs}");
+            Ok(())
+        })?;
+        let listed = FAR.must(fleet, "snapshot list db")?.stdout;
+        ensure!(!listed.contains("mirror-test"), "{listed}");
+        model.check(fleet, FAR, "-test")
     });
 }
