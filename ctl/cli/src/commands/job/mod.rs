@@ -11,8 +11,8 @@ use crate::run::Invocation;
 
 /// List, watch and cancel the long work that the cluster carries out.
 ///
-/// `rebalance`, `pool empty`, `node empty`, `node drain`, `node remove` and `node replace` each begin a job. The job
-/// goes on if the command or a node is lost.
+/// `rebalance`, `pool empty`, `node empty`, `node drain`, `node remove` and `node replace` each begin a job.
+/// So do clones, `restore`, `snapshot receive` and `mirror test`. A job goes on if a terminal or a node is lost.
 #[derive(Debug, Subcommand)]
 #[command(after_help = examples(&[
     ("List the jobs", "blkrepl job list"),
