@@ -1,8 +1,10 @@
 //! `node remove` and `node replace`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::health::listed;
 use blkrepl_api::request::{NodeRemove, NodeReplace};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::jobs::{Removal, Task};
@@ -44,7 +46,13 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
     if dry_run {
         let mut lines = Vec::new();
         for record in volumes_on(&state, node) {
-            lines.push(replicas::plan(&runner.cluster, &state, record, node).await?);
+            let mut line = replicas::plan(&runner.cluster, &state, record, node).await?;
+            if state.keeps_copies_without(record, &removal)
+                && state.wish(record).copies >= record.replicas.len()
+            {
+                line += "; the cluster would make another copy as soon as a node can take it";
+            }
+            lines.push(line);
         }
         lines.extend(services.iter().map(|service| format!("service {service} would move to another node")));
         lines.push(format!("{name} would leave the cluster"));
@@ -139,14 +147,26 @@ fn answer(runner: &JobRunner, stage: Stage, name: &str, lost: bool) -> Done {
          type `blkrepl secure --rotate`"
             .into()
     });
-    let sentences =
-        Vec::from_iter([Some(text), warning, single_copies(&state), meaning(&state)].into_iter().flatten());
+    let sentences = Vec::from_iter(
+        [Some(text), warning, missing_copies(&state), single_copies(&state), meaning(&state)]
+            .into_iter()
+            .flatten(),
+    );
     Done::of_cluster(sentences.join(". "))
 }
 
-/// Names the volumes that have only one replica.
+/// Names the volumes that have fewer replicas than they wish for.
+fn missing_copies(state: &ClusterState) -> Option<String> {
+    let short = state.volumes.values().filter(|volume| volume.replicas.len() < state.wish(volume).copies);
+    let names = Vec::from_iter(BTreeSet::from_iter(short.map(|volume| &volume.name)));
+    let text =
+        format!("The cluster adds the missing copies of {} as soon as a node can take them", listed(&names));
+    (!names.is_empty()).then_some(text)
+}
+
+/// Names the volumes that have only one replica, and wish for no more.
 fn single_copies(state: &ClusterState) -> Option<String> {
-    let single = state.volumes.values().filter(|v| v.replicas.len() == 1);
+    let single = state.volumes.values().filter(|v| v.replicas.len() == 1 && state.wish(v).copies == 1);
     let mut names: Vec<&str> = single.map(|v| v.name.as_str()).collect();
     names.sort_unstable();
     let text =

@@ -1,7 +1,8 @@
 //! Keeps the wish of a volume in step with what operators do to its replicas.
 //!
-//! Outside a replacement, the cluster by itself only adds a missing copy, and removes a surplus one that is lost. So
-//! any other change is an operator's, and needs no command of its own. That also holds for the proposals of primaries.
+//! Outside a replacement, the cluster by itself only adds a missing copy, removes a surplus one that is lost, and
+//! empties a node that a job removes. So any other change is an operator's, and needs no command of its own. That also
+//! holds for the proposals of primaries.
 
 use blkrepl_core::types::{NodeId, VolumeId};
 
@@ -56,7 +57,10 @@ fn follow_removal(
 ) {
     match replacement {
         None => {
-            wish.copies = wish.copies.min(volume.replicas.len());
+            let mut removals = state.jobs.removals().filter(|(_, removal)| removal.node == gone);
+            if !removals.any(|(_, removal)| state.keeps_copies_without(volume, removal)) {
+                wish.copies = wish.copies.min(volume.replicas.len());
+            }
             wish.nodes.remove(&gone);
         }
         Some(Replacement { from, to, is_rebuild: false }) if from == gone => {

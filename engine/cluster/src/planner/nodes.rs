@@ -104,7 +104,7 @@ impl Round<'_> {
         for volume in here {
             let stand = match &removal.heir {
                 Some(heir) => self.pass_on(volume, removal, heir, &mut slots),
-                None => Some(self.remove(volume, node, removal.is_lost || removal.discards_differing)),
+                None => self.take_off(volume, removal, &mut slots),
             };
             stands.extend(stand.map(|stand| (volume, stand)));
         }
@@ -116,6 +116,28 @@ impl Round<'_> {
             None => self.leave(job, removal),
         };
         (left, verdict)
+    }
+
+    /// The next step of a replica that no heir takes; `None` while too many others are on their way. A volume that
+    /// keeps its copies first gets one elsewhere [L1]. Without a place for it, the replica goes, and the copy counts as
+    /// missing.
+    fn take_off(&mut self, volume: &VolumeRecord, removal: &Removal, slots: &mut usize) -> Option<Stand> {
+        let state = self.state;
+        let node = removal.node;
+        if !removal.is_lost && volume.member(node).is_some() && state.keeps_copies_without(volume, removal) {
+            if let Some(stand) = self.stands.get(&volume.id) {
+                return Some(stand.clone());
+            }
+            if state.wish(volume).copies >= volume.replicas.len() && self.pause_of(volume).is_none() {
+                self.watched.insert(volume.id);
+                *slots = slots.checked_sub(1)?;
+                match self.add_for(volume, Purpose::Move(node)) {
+                    Stand::Held(_) => *slots += 1,
+                    stand => return Some(stand),
+                }
+            }
+        }
+        Some(self.remove(volume, node, removal.is_lost || removal.discards_differing))
     }
 
     /// The next step of giving a replica to the heir; `None` while too many others are on their way.
@@ -130,7 +152,7 @@ impl Round<'_> {
             return Some(stand.clone());
         }
         if volume.member(heir.node).is_some_and(|member| self.state.is_newest(member)) {
-            return Some(self.remove(volume, removal.node, removal.is_lost || removal.discards_differing));
+            return self.take_off(volume, removal, slots);
         }
         if volume.replica(heir.node).is_some() {
             self.watched.insert(volume.id);

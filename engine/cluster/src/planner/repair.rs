@@ -224,7 +224,7 @@ impl Round<'_> {
     }
 
     /// Adds a replica in the best place.
-    fn add_for(&mut self, volume: &VolumeRecord, purpose: Purpose) -> Stand {
+    pub(super) fn add_for(&mut self, volume: &VolumeRecord, purpose: Purpose) -> Stand {
         let state = self.state;
         let wish = state.wish(volume);
         let leaving = purpose.replaces();
@@ -242,6 +242,9 @@ impl Round<'_> {
         let size = Size::of(volume, self.facts);
         let failures = self.memory.failures(volume.id, self.now);
         let demand = Demand::of_cluster(size, pool, volume.nodes(), leaving, failures);
+        // Outside a job, a replica moves only to a better zone.
+        let crowded =
+            leaving.filter(|node| matches!(purpose, Purpose::Move(_)) && self.removal_of(*node).is_none());
         let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
         if !self.may_step(volume) {
             return looks;
@@ -249,9 +252,7 @@ impl Round<'_> {
         let Some(ledger) = self.ledger() else { return looks };
         let mut choice = place(ledger, &demand);
         let mates = |node| state.zone_mates(node, demand.staying.iter().copied());
-        choice
-            .places
-            .retain(|(node, _)| !matches!(purpose, Purpose::Move(from) if mates(*node) >= mates(from)));
+        choice.places.retain(|(node, _)| crowded.is_none_or(|from| mates(*node) < mates(from)));
         let Some((node, pool)) = choice.places.pop() else {
             let what = match purpose {
                 Purpose::Rebuild(lost) => {

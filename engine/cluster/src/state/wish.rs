@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use blkrepl_core::types::{NodeId, REPLICAS_MAX};
 use serde::{Deserialize, Serialize};
 
+use super::jobs::Removal;
 use super::pools::{Location, Rebuild};
 use super::{ClusterState, VolumeRecord};
 use crate::refused::Refused;
@@ -66,6 +67,17 @@ impl ClusterState {
         let was_named = nodes.iter().any(|node| self.pools.of(*node).count() > 1);
         let pool = if was_named { self.shared_pool(volume).map(Into::into) } else { None };
         Wish { copies: nodes.len(), pool, nodes }
+    }
+
+    /// True if a volume is to keep its number of copies, although a job removes one of its nodes. Otherwise the
+    /// operator has named that node for the volume, and gives its copy up.
+    #[must_use]
+    pub fn keeps_copies_without(&self, volume: &VolumeRecord, removal: &Removal) -> bool {
+        volume.wish.as_ref().is_some_and(|wish| {
+            removal.heir.is_some()
+                || !wish.nodes.contains(&removal.node)
+                || self.pools.rebuilds.contains_key(&volume.id)
+        })
     }
 
     /// The pool in which a replica lies.

@@ -11,15 +11,19 @@ use super::world::{Checked, Health, World};
 
 impl World {
     /// L1: a removal leaves the wished copies in sync, or as many as there were before their replacement began. Only an
-    /// operator who removes a node gives a copy up.
+    /// operator who removes a node gives a copy up: for good if the volume names that node and is never rebuilt, and
+    /// otherwise until there is a place for the copy.
     pub(super) fn check_removal(&mut self, volume: &VolumeRecord, node: NodeId) -> Checked {
         let replacement = self.state.replacement(volume);
-        let is_given_up = self.state.jobs.removals().any(|(_, removal)| {
+        let given_up = self.state.jobs.removals().map(|(_, removal)| removal).find(|removal| {
             let has_heir = |heir: NodeId| volume.member(heir).is_some() && replacement.is_none();
             removal.node == node && removal.heir.as_ref().is_none_or(|heir| has_heir(heir.node))
         });
-        if is_given_up {
-            self.wanted.remove(&volume.id);
+        if let Some(removal) = given_up {
+            let is_named = self.state.wish(volume).nodes.contains(&node);
+            if removal.heir.is_none() && is_named && !self.state.pools.rebuilds.contains_key(&volume.id) {
+                self.wanted.remove(&volume.id);
+            }
             return Ok(());
         }
         let before = volume.replicas.len() - usize::from(replacement.is_some());

@@ -134,6 +134,29 @@ fn a_platform_is_told_only_the_room_that_a_new_volume_could_get() {
     assert_eq!(capacity(&Ledger::new(&b.c.state, &b.facts().rooms.unwrap()), Some("fast"), 2).free, 50 * MIB);
 }
 
+#[test]
+fn a_removed_node_takes_a_copy_from_the_wish_only_if_that_names_it() {
+    let heir = || Some(Heir { node: node(1), as_file: false, pool: None, disks: Vec::new() });
+    for (zones, is_named, heir, wished, has) in [
+        ("aaa", true, None, 1, 1),
+        ("aaa", false, None, 2, 2),
+        ("aaa", true, heir(), 2, 2),
+        ("aa", true, heir(), 2, 1),
+    ] {
+        let mut b = Bench::new(zones, [(8, vec![0, 1])]);
+        if !is_named {
+            b.wish(2, None);
+        }
+        b.begin(Task::Remove(Removal { node: node(0), is_lost: false, discards_differing: false, heir }));
+        for _ in 0..20 {
+            b.run(1);
+            assert!(b.members().len() >= has);
+        }
+        assert_eq!((b.c.state.wish(b.volume()).copies, b.members().len()), (wished, has));
+        assert_eq!(b.c.state.jobs.all[0].end, Some(End::Done));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
