@@ -178,6 +178,7 @@ fn rewrite(
     state.zones.retain(|node, _| *node == me);
     state.duties.retain(|node, _| *node == me);
     state.jobs.emptied.retain(|node| *node == me);
+    state.jobs.emptied_pools.retain(|(node, _)| *node == me);
     state.jobs.end(|_| true, &End::Cancelled("by the recovery of the cluster".into()));
     // A clone whose volume is left goes on without its record.
     state.jobs.clones.clear();

@@ -141,6 +141,9 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
         }
         let shown = fleet.json("n3", "volume show db")?;
         ensure!(shown["wish"]["copies"] == 2 && shown["wish"]["pool"] == "fast", "{shown}");
+        let said = fleet.typed("n3", "rebalance --dry-run")?.ok()?.stdout;
+        ensure!(said.contains("because emptied: pool slow of n1"), "{said}");
+        must(fleet, "n3", &format!("pool add slow --on n1,n2,n3 --dir {}", fleet.home("slow").display()))?;
         for name in ["a", "b", "c"] {
             must(fleet, "n3", &format!("volume create {name} {VOLUME} --replicas n1,n3 --pool slow"))?;
             lies_on(fleet, name, &["n1", "n3"])?;

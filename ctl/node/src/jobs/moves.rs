@@ -47,7 +47,10 @@ pub(crate) async fn empty_pool(runner: &Arc<JobRunner>, request: &PoolEmpty) -> 
     let names = Vec::from_iter(nodes.iter().map(|node| state.node_label(*node))).join(",");
     let on = if names.is_empty() { String::new() } else { format!(" --on {names}") };
     let command = format!("pool empty {pool}{on}{}", flag_into(&state, into.as_deref())?);
-    let text = format!("the replicas have moved; `blkrepl pool remove {pool}{on}` keeps new ones out");
+    let mut text = format!("the replicas have moved; `blkrepl pool remove {pool}{on}` keeps new ones out");
+    if state.level >= Level::JOBS {
+        text += ". Repairs and moves keep out from now on, until you repeat its `blkrepl pool add`";
+    }
     carry_out(runner, &command, Task::EmptyPool { pool, nodes, into }, dry_run, text).await
 }
 
@@ -92,13 +95,22 @@ async fn carry_out(
         close(runner, &state, node).await?;
     }
     let is_moving = |volume: &VolumeRecord| state.replacement(volume).is_some();
-    if outlook.is_empty() && !state.volumes.values().any(is_moving) {
+    // The end of its job marks a pool as emptied.
+    let has_to_mark = state.level >= Level::JOBS && is_unmarked(&state, &task);
+    if outlook.is_empty() && !has_to_mark && !state.volumes.values().any(is_moving) {
         return Ok(with_warnings(text, &outlook));
     }
     match runner.begin(command, task).await? {
         Stage::Going(done) => Ok(done),
         Stage::Finished => Ok(with_warnings(text, &outlook)),
     }
+}
+
+/// True if the task empties a pool that is not on record as emptied yet.
+fn is_unmarked(state: &ClusterState, task: &Task) -> bool {
+    let Task::EmptyPool { pool, .. } = task else { return false };
+    let mut nodes = state.pools.by_node.iter().filter(|(_, pools)| pools.contains_key(pool));
+    nodes.any(|(node, _)| task.empties(*node, Some(pool)) && !state.jobs.has_emptied(*node, pool))
 }
 
 async fn look(runner: &JobRunner, state: &Arc<ClusterState>, task: &Task) -> Result<Outlook, Refusal> {

@@ -25,7 +25,12 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
                 job.advance(*progress);
             }
         }
-        JobOp::End(id, end) => state.jobs.end(|job| job.id == id, &end),
+        JobOp::End(id, end) => {
+            if end == End::Done {
+                note_emptied_pools(state, id);
+            }
+            state.jobs.end(|job| job.id == id, &end);
+        }
         JobOp::Close(node) => {
             check_node(state, node)?;
             state.duties.entry(node).or_insert(Duty::Drained);
@@ -37,6 +42,19 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
 
 fn find_running(state: &mut ClusterState, id: u64) -> Option<&mut Job> {
     state.jobs.all.iter_mut().find(|job| job.id == id && job.end.is_none())
+}
+
+fn note_emptied_pools(state: &mut ClusterState, id: u64) {
+    let Some(task) = state.jobs.running().find(|job| job.id == id).map(|job| job.order.task.clone()) else {
+        return;
+    };
+    let Task::EmptyPool { pool, .. } = &task else { return };
+    let nodes = state
+        .pools
+        .by_node
+        .iter()
+        .filter(|(node, pools)| pools.contains_key(pool) && task.empties(**node, Some(pool)));
+    state.jobs.emptied_pools.extend(nodes.map(|(node, _)| (*node, pool.clone())));
 }
 
 fn check_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
@@ -105,6 +123,7 @@ pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
 /// A node is about to be removed. Its jobs end in the same commit, because the leader may be that node.
 pub(super) fn follow_removal(state: &mut ClusterState, node: NodeId) {
     state.jobs.emptied.remove(&node);
+    state.jobs.emptied_pools.retain(|(of, _)| *of != node);
     state.jobs.end(|job| job.order.task.node() == Some(node), &End::Done);
     let end = End::Cancelled(format!("because {} was removed", state.node_label(node)));
     let inherits = |job: &Job| match &job.order.task {

@@ -69,6 +69,7 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
     for node in nodes {
         state.pools.by_node.entry(*node).or_default().insert(name.into(), backing.clone());
         state.pools.given_up.remove(node);
+        state.jobs.emptied_pools.remove(&(*node, name.into()));
     }
     Ok(())
 }
@@ -79,9 +80,15 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
         if let Some((node, _)) = placement.locations.iter().find(|(node, location)| is_in(node, location)) {
             let volume = state.volumes.get(volume).map_or(&placement.home, |record| &record.name);
             let node = state.node_label(*node);
+            // A refusal is part of the state, so its text is the same on the nodes of all releases.
+            let other = if state.level < Level::JOBS {
+                String::new()
+            } else {
+                format!(", or move it with `blkrepl pool empty {name} --on {node}`")
+            };
             return Err(Refused::Busy(format!(
                 "pool {name} of {node} holds a replica of {volume}; remove that first: `blkrepl volume remove-replica \
-                 {volume} --on {node}`"
+                 {volume} --on {node}`{other}"
             )));
         }
     }
@@ -89,6 +96,7 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
         .pools
         .leftovers
         .retain(|left| !left.location.as_ref().is_some_and(|location| is_in(&left.node, location)));
+    state.jobs.emptied_pools.retain(|(node, pool)| pool != name || !nodes.contains(node));
     let Pools { by_node, given_up, .. } = &mut state.pools;
     by_node.retain(|node, pools| {
         pools.retain(|pool, _| pool != name || !nodes.contains(node));

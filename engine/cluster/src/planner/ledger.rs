@@ -58,6 +58,7 @@ pub enum Origin {
 pub(super) enum Unfit<'a> {
     Drained,
     Closed,
+    Emptied,
     Silent,
     Unusable(&'a str),
     Full,
@@ -79,9 +80,16 @@ pub(super) struct Account {
     /// The cluster's own work may take promised room.
     may_overbook: bool,
     is_open: bool,
+    /// An operator has emptied the pool, so the cluster's own work keeps out.
+    pub(super) is_emptied: bool,
 }
 
 impl Account {
+    /// True if the first writes to a new replica of this size would fill the place.
+    pub(super) fn is_tight(&self, size: Size) -> bool {
+        self.free < size.whole.min(reserve(self.size)).into()
+    }
+
     /// The bytes that the clients of new volumes can still write.
     pub(super) fn writable(&self) -> u64 {
         let below_limit = self.limit.map_or(i128::MAX, |most| i128::from(most) - self.booked);
@@ -138,6 +146,7 @@ impl<'a> Ledger<'a> {
                         may_overbook: !is_thick
                             && (limit.is_some() || state.findings.accepted.contains(&risk)),
                         is_open: state.check_open(node, pool).is_ok(),
+                        is_emptied: pool.is_some_and(|pool| state.jobs.has_emptied(node, pool)),
                     }
                 });
                 (pool, account)
@@ -187,7 +196,8 @@ impl<'a> Ledger<'a> {
             self.nodes.iter().flat_map(|(node, load)| load.places.iter().map(|(pool, _)| (*node, *pool)));
         let for_new =
             all.filter(|(node, pool)| pool.is_some() || self.state.pools.of(*node).next().is_none());
-        for_new.filter_map(|(node, pool)| Some((node, pool, self.usable(node, pool).ok()?.size)))
+        let account = |node, pool| self.usable(node, pool).ok().filter(|account| !account.is_emptied);
+        for_new.filter_map(move |(node, pool)| Some((node, pool, account(node, pool)?.size)))
     }
 
     pub(super) fn usable(&self, node: NodeId, pool: Option<&str>) -> Result<&Account, Unfit<'a>> {
@@ -213,6 +223,9 @@ impl<'a> Ledger<'a> {
     ) -> Result<&Account, Unfit<'a>> {
         let account = self.usable(node, pool)?;
         let is_own_work = origin == Origin::Cluster;
+        if is_own_work && account.is_emptied {
+            return Err(Unfit::Emptied);
+        }
         let kept = if is_own_work && account.booked > 0 { reserve(account.size) } else { 0 };
         if account.size == 0 || account.free.max(0) < i128::from(size.data) + i128::from(kept) {
             return Err(Unfit::Full);
@@ -269,6 +282,9 @@ impl<'a> Ledger<'a> {
         match unfit {
             Unfit::Drained => Refusal::failed(format!("{name} is drained or leaving")),
             Unfit::Closed => Refusal::failed(format!("{place} is being emptied")),
+            Unfit::Emptied => {
+                Refusal::failed(format!("{place} was emptied; repeat its `blkrepl pool add` to use it again"))
+            }
             Unfit::Silent => Refusal::failed(format!("{name} does not answer")),
             Unfit::Unusable(why) => Refusal::failed(format!("{name}: {why}")),
             Unfit::Full => {

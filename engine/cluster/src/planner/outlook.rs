@@ -70,7 +70,7 @@ impl Outlook {
         let narrow = names(state.volumes.values().filter(is_narrow));
         if !narrow.is_empty() && !state.nodes_by_zone().is_empty() {
             outlook.warnings.push(format!(
-                "in one zone: {narrow}. To spread them, `blkrepl rebalance` needs a data node in another zone that has \
+                "in one zone: {narrow}. `blkrepl rebalance` spreads them, if a data node in another zone has \
                  their pool and room, and is not drained"
             ));
         }
@@ -93,6 +93,15 @@ impl Outlook {
             self.warnings.push(format!("left out, because demoted or not in sync: {left_out}"));
         }
         if !only_primaries {
+            let place =
+                |(node, pool): &(NodeId, String)| format!("pool {pool} of {}", state.node_label(*node));
+            let emptied = Vec::from_iter(state.jobs.emptied_pools.iter().map(place));
+            if !emptied.is_empty() {
+                self.warnings.push(format!(
+                    "left out until its `blkrepl pool add` is repeated, because emptied: {}",
+                    listed(&emptied)
+                ));
+            }
             layout.even_out();
             for [(fullest, high), (emptiest, low)] in layout.uneven() {
                 let what = fullest
@@ -138,7 +147,7 @@ fn no_place(state: &ClusterState, homeless: &[Homeless]) -> Option<Refusal> {
     let names = names(homeless.iter().map(|one| &state.volumes[&one.volume]));
     let place = first.pool.as_ref().map_or("no pools".into(), |pool| format!("a pool {pool}"));
     let other = if first.unfit.is_empty() {
-        "do with a copy less for a while: `volume remove-replica`, then `volume add-replica`"
+        "do with a copy less for a while: `volume remove-replica`, then `volume add-replica --pool POOL`"
     } else {
         "name another pool with --into"
     };

@@ -115,11 +115,13 @@ struct Candidate<'a> {
     node: NodeId,
     pool: Option<&'a str>,
     account: Account,
+    /// It is nearly full, or was emptied.
+    is_last_resort: bool,
     /// The position of its pool among those that the volume uses, and how often copies to it have failed.
     demerit: (usize, u32),
 }
 
-/// Chooses places [L4]. In this order, it prefers:
+/// Chooses places [L4]. A place that is nearly full or was emptied comes last. Otherwise it prefers, in this order:
 ///
 /// 1. the volume's own pool;
 /// 2. a node to which no copy has failed;
@@ -137,16 +139,19 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     let mut fit = Vec::from_iter(free().filter_map(|node| candidate(ledger, demand, node).ok()));
     let mut taken = demand.staying.clone();
     let mut places = Vec::new();
+    let mut last_resorts = Vec::new();
     while places.len() < demand.count
         && let Some(at) = best(ledger, demand, &fit, &taken)
     {
         let chosen = fit.remove(at);
         taken.push(chosen.node);
+        last_resorts.push(chosen.is_last_resort);
         places.push((chosen.node, chosen.pool.map(String::from)));
     }
     let primaries = |node: &NodeId| ledger.nodes.get(node).map_or(0, |load| load.primaries);
-    let first =
-        (0..places.len()).min_by_key(|at| (demand.near != Some(places[*at].0), primaries(&places[*at].0)));
+    let merit =
+        |at: &usize| (last_resorts[*at], demand.near != Some(places[*at].0), primaries(&places[*at].0));
+    let first = (0..places.len()).min_by_key(merit);
     if let Some(first) = first {
         places[..=first].rotate_right(1);
     }
@@ -160,7 +165,7 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
 fn best(ledger: &Ledger<'_>, demand: &Demand<'_>, fit: &[Candidate<'_>], taken: &[NodeId]) -> Option<usize> {
     let class = |one: &Candidate<'_>| {
         let mates = ledger.state.zone_mates(one.node, taken.iter().copied());
-        (demand.near != Some(one.node), one.demerit, mates, one.pool.is_none())
+        (one.is_last_resort, demand.near != Some(one.node), one.demerit, mates, one.pool.is_none())
     };
     let classes = Vec::from_iter(fit.iter().map(class));
     let roomiest = (0..fit.len()).min_by_key(|at| (classes[*at], Reverse(fit[*at].account.unpromised)))?;
@@ -211,6 +216,7 @@ fn candidate<'a>(
         node,
         pool,
         account,
+        is_last_resort: account.is_emptied || account.is_tight(demand.size),
         demerit: (strangeness, failures.map_or(0, |failures| failures.count)),
     })
 }

@@ -240,6 +240,9 @@ pub struct Jobs {
     pub last_id: u64,
     /// The drained nodes that get no replica, even if a command names them.
     pub emptied: BTreeSet<NodeId>,
+    /// The pools that a job has emptied, each with its node. The cluster's own work keeps out until the next
+    /// `pool add`.
+    pub emptied_pools: BTreeSet<(NodeId, String)>,
 }
 
 impl Jobs {
@@ -269,6 +272,12 @@ impl Jobs {
     #[must_use]
     pub fn get(&self, id: u64) -> Option<&Job> {
         self.all.iter().chain(self.clones.values()).find(|job| job.id == id)
+    }
+
+    /// True if this pool of a node is among the [emptied ones](Self::emptied_pools).
+    #[must_use]
+    pub fn has_emptied(&self, node: NodeId, pool: &str) -> bool {
+        self.emptied_pools.contains(&(node, pool.into()))
     }
 
     /// True if a job has stopped this service, and starts it again when it ends.

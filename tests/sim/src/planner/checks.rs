@@ -42,6 +42,10 @@ impl World {
             && state.jobs.running().all(|job| !job.order.task.empties(*node, pool.as_deref()))
     }
 
+    fn was_emptied(&self, (node, pool): &Place) -> bool {
+        pool.as_ref().is_some_and(|pool| self.state.jobs.has_emptied(*node, pool))
+    }
+
     /// L5: what is drained or being emptied is not chosen.
     pub(super) fn check_open(&self, place: &Place) -> Checked {
         self.demand(self.is_open(place), "L5", format_args!("{place:?} is chosen"))
@@ -55,6 +59,7 @@ impl World {
     /// L2, L4 and L5 for a replica that the planner has just added in a place of its choice.
     pub(super) fn check_addition(&self, volume: &VolumeRecord, place: &Place, purpose: Purpose) -> Checked {
         self.check_open(place)?;
+        self.demand(!self.was_emptied(place), "L5", format_args!("{place:?} is filled again"))?;
         let fits =
             !self.is_overbooked(place, 0) || self.limit(place).is_some_and(|most| self.booked(place) <= most);
         self.demand(fits, "L2", format_args!("{} overbooks {place:?}", volume.name))?;
@@ -107,6 +112,7 @@ impl World {
                 && !self.doomed.contains(node)
                 && !is_heir
                 && self.is_open(place)
+                && !self.was_emptied(place)
                 && !self.is_overbooked(place, size + self.disks[*place].size / 20)
                 && self.limit(place).is_none_or(|most| self.booked(place) + size <= most)
         };

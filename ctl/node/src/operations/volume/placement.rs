@@ -82,8 +82,8 @@ impl Measured {
             ..Demand::of_new_volume(copies - nodes.len(), size, pool)
         };
         let choice = place(&ledger, &demand);
-        for (node, _) in choice.places {
-            nodes.insert(if demand.near == Some(node) { 0 } else { nodes.len() }, node);
+        for (at, (node, _)) in choice.places.into_iter().enumerate() {
+            nodes.insert(if at == 0 && demand.near == Some(node) { 0 } else { nodes.len() }, node);
         }
         let names = Vec::from_iter(nodes.into_iter().map(|node| state.node_label(node)));
         if names.len() >= wanted.min_copies.map_or(copies, usize::from) {

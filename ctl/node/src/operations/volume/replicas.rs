@@ -70,6 +70,16 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<D
              add it all the same, add --copy-differing"
         )));
     }
+    if let Some(wanted) = pool.as_deref()
+        && disk.is_none()
+        && record.replica(on).is_some()
+        && let Some(has) = state.pool_of(record, on).filter(|has| *has != wanted)
+    {
+        return Err(RefusalKind::Exists.with(format!(
+            "the replica of {volume} on {} lies in pool {has}; remove it first, or see `blkrepl pool empty --help`",
+            state.node_label(on)
+        )));
+    }
     add_on(ops, &state, record, on, placing).await
 }
 

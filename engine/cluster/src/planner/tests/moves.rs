@@ -157,6 +157,29 @@ fn a_removed_node_takes_a_copy_from_the_wish_only_if_that_names_it() {
     }
 }
 
+#[test]
+fn a_full_or_emptied_pool_is_the_last_choice_of_a_creation_and_none_of_a_repair() {
+    let mut b = Bench::new("aaa", []);
+    b.add_pool("slow", &[0, 1, 2]);
+    let size = Size { volume: MIB, whole: MIB, data: 0 };
+    let chosen = |b: &Bench, free, count, origin| {
+        let mut rooms = b.facts().rooms.unwrap();
+        rooms.get_mut(&node(0)).unwrap()[0].1.as_mut().unwrap().free = free;
+        let new = Demand::of_new_volume(count, size, PoolChoice::Named("slow"));
+        let places =
+            place(&Ledger::new(&b.c.state, &rooms), &Demand { near: Some(node(0)), origin, ..new }).places;
+        places.iter().position(|place| place.0 == node(0))
+    };
+    assert_eq!([2, 3].map(|count| chosen(&b, 0, count, Origin::Operator)), [None, Some(2)]);
+    b.carry_out(Task::EmptyPool { pool: "slow".into(), nodes: [node(0)].into(), into: None });
+    assert_eq!(
+        [Origin::Cluster, Origin::Operator].map(|origin| chosen(&b, 1 << 40, 3, origin)),
+        [None, Some(2)]
+    );
+    b.add_pool("slow", &[0]);
+    assert_eq!(chosen(&b, 1 << 40, 1, Origin::Cluster), Some(0));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
