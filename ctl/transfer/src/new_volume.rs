@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
+use blkrepl_api::jobs::JobView;
 use blkrepl_api::snapshots::{Origin, PointId, PointView};
 use blkrepl_api::{Admin, Done, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_cluster::Level;
@@ -56,6 +57,8 @@ pub struct NewVolume<'a> {
     request: request::VolumeCreate,
     /// The volume, if it exists: with the same fill, or empty as `apply` makes it in a new cluster.
     found: Option<VolumeView>,
+    /// The newest job that ran at the beginning. The job of this command, if any, is no newer.
+    last_job: Option<u64>,
 }
 
 impl<'a> NewVolume<'a> {
@@ -77,8 +80,9 @@ impl<'a> NewVolume<'a> {
         if !has_records {
             request.fill_bytes = None;
         }
+        let last_job = status.jobs.iter().map(|job| job.progress.id).max();
         let found = status.volumes.into_iter().find(|volume| volume.name == name);
-        let new = Self { admin, interrupt, request, found };
+        let new = Self { admin, interrupt, request, found, last_job };
         if let Some(volume) = &new.found {
             let is_own = new.own_fill().is_some_and(|fill| !fill.is_finished || new.request.if_missing);
             let why = volume.unfinished().map(|why| why.text);
@@ -215,11 +219,17 @@ impl<'a> NewVolume<'a> {
     }
 
     /// Deletes the volume as soon as the attachment of this command's writer has ended, unless another run of the
-    /// command has finished or replaced it.
+    /// command fills, has finished or has replaced it.
     fn delete(&self, made: &VolumeView) -> Result<Done> {
         wait_unused(self.admin, &made.name, &Interrupt::default())?;
         let now = self.admin.volume(&made.name)?;
-        ensure!((&now.id, &now.fill) == (&made.id, &made.fill), "another command has the volume");
+        let is_later =
+            |job: &JobView| Some(job.progress.id) > self.last_job && job.volumes.contains(&made.name);
+        let is_taken = self.admin.partial_status(&[])?.jobs.iter().any(is_later);
+        ensure!(
+            (&now.id, &now.fill) == (&made.id, &made.fill) && !is_taken,
+            "another command has the volume"
+        );
         Ok(self.admin.ask(&request::VolumeDelete {
             volume: now.name,
             lost: false,

@@ -58,7 +58,7 @@ pub struct JobBegin {
 pub struct JobReport {
     /// Number of the job.
     pub job: u64,
-    /// `running`; or `done`, `failed` or `cancelled` to end the job.
+    /// `running` or `stuck`; or `done`, `failed` or `cancelled` to end the job.
     pub state: JobState,
     /// What the sender does, or why it has failed.
     pub text: String,

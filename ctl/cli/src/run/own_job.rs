@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use blkrepl_api::client;
@@ -21,6 +21,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the node may take to answer. The work does not depend on the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A transfer that has moved no data for so long is stuck.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(crate) struct OwnJob(Arc<Shared>);
 
 /// What the command shares with the thread that reports.
@@ -29,8 +32,27 @@ struct Shared {
     interrupt: Interrupt,
     /// While the job runs: its id, and the request that has begun it. Locked during each report.
     record: Mutex<Option<(u64, JobBegin)>>,
-    /// What the command does, and the percentage of it that is done.
-    stage: Mutex<(String, u8)>,
+    stage: Mutex<Stage>,
+}
+
+/// What the command does.
+#[derive(Default)]
+struct Stage {
+    what: String,
+    percent: u8,
+    /// In a transfer: when it has last moved data.
+    moved: Option<Instant>,
+}
+
+impl Stage {
+    fn report(&self, job: u64, now: Instant) -> JobReport {
+        let (state, text) = if self.moved.is_some_and(|moved| now >= moved + STALL_TIMEOUT) {
+            (JobState::Stuck, format!("{}: no data has moved for a minute; look at its source", self.what))
+        } else {
+            (JobState::Running, self.what.clone())
+        };
+        JobReport { job, state, text, percent: self.percent }
+    }
 }
 
 impl OwnJob {
@@ -64,17 +86,18 @@ impl OwnJob {
         lock(&self.0.record).as_ref().map(|(_, request)| request.stops.clone()).unwrap_or_default()
     }
 
-    /// Notes what the command does, for the next report.
-    pub(crate) fn tell(&self, what: &str, percent: u8) {
-        let mut stage = lock(&self.0.stage);
-        what.clone_into(&mut stage.0);
-        stage.1 = percent;
+    /// Notes what the command does, for the next report. It may take any time.
+    pub(crate) fn tell(&self, what: &str) {
+        *lock(&self.0.stage) = Stage { what: what.into(), ..Stage::default() };
     }
 
-    /// As [`Self::tell`], for a transfer.
+    /// Notes that a transfer has begun, or has moved data.
     pub(crate) fn follow(&self, progress: &Progress) {
         let (what, percent) = progress.stage();
-        self.tell(what, percent);
+        let mut stage = lock(&self.0.stage);
+        what.clone_into(&mut stage.what);
+        stage.percent = percent;
+        stage.moved = Some(Instant::now());
     }
 
     /// Ends the job with the result of its work, and returns that result.
@@ -106,8 +129,7 @@ impl Shared {
     fn report(&self) -> bool {
         let mut record = lock(&self.record);
         let Some((id, begin)) = record.as_mut() else { return false };
-        let (text, percent) = lock(&self.stage).clone();
-        let report = JobReport { job: *id, state: JobState::Running, text, percent };
+        let report = lock(&self.stage).report(*id, Instant::now());
         let Ok(job) = client::ask(&self.socket, &report, ANSWER_TIMEOUT) else { return true };
         match job.state {
             JobState::Running | JobState::Stuck => {}
@@ -123,5 +145,20 @@ impl Shared {
             }
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_transfer_that_moves_no_data_is_stuck() {
+        let begun = Instant::now();
+        let state = |moved, seconds| {
+            Stage { moved, ..Stage::default() }.report(1, begun + Duration::from_secs(seconds)).state
+        };
+        let states = [state(Some(begun), 59), state(Some(begun), 60), state(None, 3600)];
+        assert_eq!(states, [JobState::Running, JobState::Stuck, JobState::Running]);
     }
 }

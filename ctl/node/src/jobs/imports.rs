@@ -61,7 +61,8 @@ pub(crate) async fn report(runner: &JobRunner, request: &JobReport) -> Result<Jo
     let op = match request.state {
         JobState::Running | JobState::Stuck => {
             let left = 100 - usize::from(request.percent.min(100));
-            JobOp::Beat(id, Box::new(Progress { left, text, ..Progress::default() }))
+            let is_stalled = request.state == JobState::Stuck;
+            JobOp::Beat(id, Box::new(Progress { left, text, is_stalled, ..Progress::default() }))
         }
         JobState::Done => JobOp::End(id, End::Done),
         JobState::Failed => JobOp::End(id, End::Failed(Refusal::failed(text))),

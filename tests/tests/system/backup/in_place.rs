@@ -114,7 +114,7 @@ fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_on
         cluster.must("service start shop --no-wait")?;
         // With this flag, the command itself starts the service only at its end.
         let line = format!("{RESTORE} --despite-damage");
-        let begin = |cluster: &Cluster| Held::before_copying(command(cluster, "n1", dir, &line), top);
+        let begin = |cluster: &Cluster, node| Held::before_copying(command(cluster, node, dir, &line), top);
         let last_is = |cluster: &Cluster, state: &str, service_is_stopped: bool| {
             wait_for(state, SYNC_LIMIT, || {
                 let job = items(&cluster.must("job list")?).last().cloned().context("no job")?;
@@ -125,15 +125,19 @@ fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_on
             })
         };
 
-        begin(cluster)?.process.end(Signal::KILL, SYNC_LIMIT)?;
+        begin(cluster, "n1")?.process.end(Signal::KILL, SYNC_LIMIT)?;
         ensure!(last_is(cluster, "running", true)?["stopped"][0] == "shop");
         ensure!(cluster.must("export")?["service"]["shop"]["stopped"].is_null());
         let leader = text(&cluster.status_of("n1")?.more["leader"]).to_owned();
         cluster.kill(&leader).and_then(|()| cluster.restart(&leader))?;
         last_is(cluster, "failed", false)?;
+        // After a failover, the attachment of the killed command would last a minute.
+        if cluster.must("volume show vol0")?["attached"] == "n1" {
+            cluster.must("volume detach vol0 --client n1")?;
+        }
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)?;
 
-        let mut held = begin(cluster)?;
+        let mut held = begin(cluster, "n2")?;
         cluster.must("job cancel 2")?;
         ensure!(
             !held.process.wait(SYNC_LIMIT)?.success()
@@ -141,11 +145,11 @@ fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_on
         );
         last_is(cluster, "cancelled", false)?;
 
-        // No node can run the service here, so the command would wait for it.
-        let mut held = begin(cluster)?;
+        let mut held = begin(cluster, "n2")?;
         held.process.signal(Signal::HUP)?;
-        fs::write(held.gate.join("open"), "")?;
-        last_is(cluster, "done", false)?;
+        cluster.must("service stop shop")?;
+        held.release()?;
+        last_is(cluster, "done", true)?;
         check_volume(cluster, "vol0", &old)
     });
 }

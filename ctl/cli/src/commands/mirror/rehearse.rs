@@ -55,7 +55,7 @@ impl MirrorTestArgs {
         }
         let job = OwnJob::new(invocation)?;
         let snapshot = Some(PointName { volumes: view.volumes.clone(), name: HELD.into() }.to_string());
-        job.tell("waits for the copies", 0);
+        job.tell("waits for the copies");
         job.begin(request::JobBegin {
             command: format!("mirror test {}", view.name),
             fills: names.clone(),

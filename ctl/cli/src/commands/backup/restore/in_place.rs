@@ -51,14 +51,15 @@ impl Restore<'_> {
             if is_undone {
                 retold(&error, |why| format!("{why}. Nothing was changed"))
             } else {
-                unfinished(&error, parts)
+                self.unfinished(&error, parts)
             }
         })?;
         let mut lines =
-            self.overwrite(parts, &volumes, &differences).map_err(|error| unfinished(&error, parts))?;
+            self.overwrite(parts, &volumes, &differences).map_err(|error| self.unfinished(&error, parts))?;
         if self.args.despite_damage {
             self.start(&mut starting, parts)?;
         }
+        self.drop_stopped(&mut starting)?;
         lines.extend(self.left_stopped(parts, &starting)?);
         Ok((lines, starting))
     }
@@ -170,7 +171,7 @@ impl Restore<'_> {
             part.before = kept.or(Some(snapshot.name.clone()));
             self.record(volume, earlier.map(|fill| fill.source), Some(self.fill_of(part, false)))?;
         }
-        // So the services start when the volumes are whole again, even in a cluster that records no jobs.
+        // So the services start when the volumes are whole again, even if this command has no job and is killed.
         if !self.args.despite_damage {
             self.start(services, parts)?;
         }
@@ -204,6 +205,7 @@ impl Restore<'_> {
         };
         part.loss = part.reader.read(self.args.despite_damage, &mut compare).map_err(advised)?;
         compare(Run::Zeroes { offset: part.image.size, len: volume.size - part.image.size })?;
+        self.job.tell("makes room for the present content");
         let points = patiently(self.interrupt, || points_of(self.invocation, name))?;
         let lacking =
             (points.used_bytes + Ranges::from_iter(copied).bytes()).saturating_sub(points.room_bytes);
@@ -300,6 +302,23 @@ impl Restore<'_> {
         Ok(volumes.iter().all(|old| old.unfinished().is_none()))
     }
 
+    /// An error with the ways out. An operator may have taken one of them already.
+    fn unfinished(&self, error: &anyhow::Error, parts: &[Part<'_>]) -> anyhow::Error {
+        let is_open =
+            |part: &Part<'_>| self.invocation.volume(&part.name).is_ok_and(|it| it.unfinished().is_none());
+        if parts.iter().all(is_open) {
+            return retold(error, |why| {
+                format!("{why}. No restore is under way, and the volumes admit clients")
+            });
+        }
+        let back = String::from_iter(
+            former(parts).map(|point| format!("; `blkrepl snapshot rollback {point}` gives it up")),
+        );
+        retold(error, |why| {
+            format!("{why}. The restore is not finished, and keeps clients out. Repeat the command{back}")
+        })
+    }
+
     fn fill_of(&self, part: &Part<'_>, is_finished: bool) -> Fill {
         let (source, what) = self.source(part.image);
         Fill { source, what, is_finished, before: part.before.clone(), job: None }
@@ -340,14 +359,5 @@ fn former(parts: &[Part<'_>]) -> impl Iterator<Item = String> {
             Vec::from_iter(group.iter().map(|part| &*part.name)).join(","),
             group[0].before.as_ref()?
         ))
-    })
-}
-
-fn unfinished(error: &anyhow::Error, parts: &[Part<'_>]) -> anyhow::Error {
-    let back = String::from_iter(
-        former(parts).map(|point| format!("; `blkrepl snapshot rollback {point}` gives it up")),
-    );
-    retold(error, |why| {
-        format!("{why}. The restore is not finished, and keeps clients out. Repeat the command{back}")
     })
 }

@@ -211,6 +211,7 @@ impl Restore<'_> {
 /// Tells how far the runs of `reader` have come. They come in no order.
 fn counter<'a>(job: &'a OwnJob, what: String, reader: &ImageReader<'_>) -> impl FnMut(&Run) + use<'a> {
     let mut progress = Progress::new(what, reader.data_bytes());
+    job.follow(&progress);
     move |run| {
         progress.count_data(run);
         job.follow(&progress);

@@ -30,6 +30,7 @@ impl Restore<'_> {
         let filled = self.begin(parts, &services).and_then(|()| self.fill_all(parts, &setup, &status));
         self.start(&mut services, parts)?;
         let mut lines = filled?;
+        self.drop_stopped(&mut services)?;
         if !self.args.confirm.is_dry_run() {
             for name in empty.iter() {
                 self.delete_blank_snapshots(name).unwrap_or_else(console::err);

@@ -31,7 +31,7 @@ impl Restore<'_> {
         let command = format!("restore --from {}{in_place}", self.args.from.display());
         let fills = parts.iter().map(|part| part.name.clone()).collect();
         let stops = if self.args.stopped { Vec::new() } else { services.to_vec() };
-        self.job.tell("waits until the volumes are free", 0);
+        self.job.tell("waits until the volumes are free");
         let is_recorded = self.job.begin(request::JobBegin { command, fills, stops, snapshot: None });
         for name in services {
             if !is_recorded || self.args.stopped {
@@ -66,16 +66,25 @@ impl Restore<'_> {
         self.enable(services)
     }
 
-    /// As [`Self::start`], whatever the flags say.
+    /// As [`Self::start`], whatever the flags say. The job starts those that it has stopped when it ends, because only
+    /// the job knows whether an operator has stopped them since.
     pub(super) fn enable(&self, services: &[String]) -> Result<()> {
+        let of_job = self.job.stopped();
         for name in services {
+            let start = (!of_job.contains(name)).then_some(ServiceAction::Start);
             // The failures that the old content has caused would bar its nodes.
-            let steered = [ServiceAction::Start, ServiceAction::Reset]
-                .iter()
-                .try_for_each(|action| self.steer(name, action));
+            let steered =
+                start.iter().chain([&ServiceAction::Reset]).try_for_each(|action| self.steer(name, action));
             steered
                 .map_err(|why| why.reworded(|why| format!("service {name} may still be stopped: {why}")))?;
         }
+        Ok(())
+    }
+
+    /// Takes the services out of a list that an operator has stopped meanwhile.
+    pub(super) fn drop_stopped(&self, services: &mut Vec<String>) -> Result<()> {
+        let stopped = patiently(self.interrupt, || self.invocation.ask(&request::Intent {}))?.stopped;
+        services.retain(|name| !stopped.contains(name));
         Ok(())
     }
 

@@ -19,7 +19,7 @@ use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
 
 pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> Result<Done> {
-    let Target { invocation, job, interrupt, volume, header } = *target;
+    let Target { invocation, interrupt, volume, header, .. } = *target;
     // Refuse before a long stream is read, and look again afterwards.
     survey(target, base)?;
     let mut covered = ChangeSet::default();
@@ -34,7 +34,7 @@ pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> R
             invocation.finish(&resize.into(), ANSWER_TIMEOUT, Some(volume))?;
             writer.follow_resize();
         }
-        input.write_to(&mut writer, volume, job)?;
+        input.write_to(&mut writer, volume)?;
         // The attachment keeps other hosts out, but not another program on this one.
         if !is_unchanged(target, &base, &mark, &covered)? {
             return Err(RefusalKind::InUse

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use blkrepl_api::Refusal;
 use blkrepl_host::console;
-use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::{HEADER_LEN, Header, Item, Parser, Run};
 use blkrepl_transfer::{Progress, VolumeWriter, go_on};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -39,7 +38,7 @@ pub(super) fn open(from: Option<&Path>) -> Result<File> {
 /// A stream after its header.
 pub(super) struct Input<'a> {
     file: File,
-    interrupt: &'a Interrupt,
+    job: &'a OwnJob,
     spool_dir: PathBuf,
     /// Gets a copy of all that is read.
     spool: Option<File>,
@@ -54,15 +53,11 @@ pub(super) struct Input<'a> {
 
 impl<'a> Input<'a> {
     /// Reads the header, and no byte more.
-    pub(super) fn begin(
-        file: File,
-        spool: Option<PathBuf>,
-        interrupt: &'a Interrupt,
-    ) -> Result<(Self, Header)> {
+    pub(super) fn begin(file: File, spool: Option<PathBuf>, job: &'a OwnJob) -> Result<(Self, Header)> {
         let from_environment = || std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
         let mut input = Self {
             file,
-            interrupt,
+            job,
             spool_dir: spool.or_else(from_environment).unwrap_or_else(|| SPOOL_DEFAULT.into()),
             spool: None,
             header: Vec::new(),
@@ -109,16 +104,12 @@ impl<'a> Input<'a> {
     }
 
     /// Writes all runs durably.
-    pub(super) fn write_to(
-        &mut self,
-        writer: &mut VolumeWriter<'_>,
-        volume: &str,
-        job: &OwnJob,
-    ) -> Result<()> {
+    pub(super) fn write_to(&mut self, writer: &mut VolumeWriter<'_>, volume: &str) -> Result<()> {
         let mut progress = Progress::new(format!("receiving {volume}"), self.size);
+        self.job.follow(&progress);
         while let Some(run) = self.next_run()? {
             progress.count(&run);
-            job.follow(&progress);
+            self.job.follow(&progress);
             writer.write(run)?;
         }
         writer.flush()?;
@@ -128,17 +119,20 @@ impl<'a> Input<'a> {
 
     fn check(&mut self, mut see: impl FnMut(&Run)) -> Result<()> {
         let mut progress = Progress::new("checking the stream", self.size);
+        self.job.follow(&progress);
         while let Some(run) = self.next_run()? {
             progress.count(&run);
+            self.job.follow(&progress);
             see(&run);
         }
+        self.job.tell("has checked the stream");
         Ok(())
     }
 
     /// The next run; `None` if the stream has ended as it should.
     fn next_run(&mut self) -> Result<Option<Run>> {
         loop {
-            go_on(self.interrupt)?;
+            go_on(self.job.interrupt())?;
             let mut bytes = &self.buffer[self.unparsed.clone()];
             let item = self.parser.next_item(&mut bytes).map_err(Refusal::invalid)?;
             self.unparsed.start = self.unparsed.end - bytes.len();
@@ -156,7 +150,7 @@ impl<'a> Input<'a> {
     /// Reads at most `most` bytes into the buffer. Returns 0 only after a whole stream.
     fn read(&mut self, most: usize) -> Result<usize> {
         let len = loop {
-            go_on(self.interrupt)?;
+            go_on(self.job.interrupt())?;
             match poll(&mut [PollFd::new(&self.file, PollFlags::IN)], Some(&POLL_INTERVAL)) {
                 Ok(0) | Err(Errno::INTR) => {}
                 _ => break self.file.read(&mut self.buffer[..most]).context("cannot read the stream")?,

@@ -80,7 +80,7 @@ impl SnapshotReceiveArgs {
         let file = input::open(self.from.as_deref().filter(|from| *from != Path::new("-")))?;
         let job = &OwnJob::new(invocation)?;
         let interrupt = job.interrupt();
-        let (mut input, header) = Input::begin(file, self.spool.clone(), interrupt).map_err(untouched)?;
+        let (mut input, header) = Input::begin(file, self.spool.clone(), job).map_err(untouched)?;
         check_point_name(&header.name)?;
         invocation.catch_up();
         let status = invocation.status()?;
@@ -108,7 +108,7 @@ impl SnapshotReceiveArgs {
     }
 
     fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
-        let Target { invocation, job, interrupt, volume, header } = *target;
+        let Target { invocation, interrupt, volume, header, .. } = *target;
         let wanted = self.placement.request(volume, header.size);
         let what = format!("the snapshot {}", header.name);
         let new = NewVolume::plan(invocation, wanted, header.id, what, interrupt).map_err(|error| {
@@ -125,7 +125,7 @@ impl SnapshotReceiveArgs {
             target.has_already()?.iter().try_for_each(|name| target.delete(name))?;
             target.make_snapshot()
         };
-        let mut done = new.fill(|writer| input.write_to(writer, volume, job), complete)?;
+        let mut done = new.fill(|writer| input.write_to(writer, volume), complete)?;
         done.text += &format!("\nsnapshot {volume}@{} is received", header.name);
         Ok(done)
     }
@@ -134,7 +134,7 @@ impl SnapshotReceiveArgs {
 impl Target<'_> {
     fn as_job(&self, work: impl FnOnce() -> Result<Done>) -> Result<Done> {
         let command = format!("snapshot receive {}", self.volume);
-        self.job.tell("reads the stream", 0);
+        self.job.tell("reads the stream");
         self.job.begin(request::JobBegin { command, fills: vec![self.volume.into()], ..Default::default() });
         self.job.end(work())
     }

@@ -125,7 +125,7 @@ impl ContentArgs {
         check_blank(&device, name, existing.is_none(), job.interrupt())?;
         if let Some(dir) = &self.from_dir {
             let command = format!("volume create {name} --from-dir {}", dir.display());
-            job.tell("copies the files", 0);
+            job.tell("copies the files");
             job.begin(request::JobBegin { command, fills: vec![name.into()], ..Default::default() });
         }
         job.end(
