@@ -5,6 +5,7 @@ use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::remote::{Remote, add, typed};
+use blkrepl_tests::status::{self, items};
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
@@ -96,6 +97,37 @@ fn a_job_goes_on_from_its_record_unless_the_lineage_has_changed() {
         }
         holds(fleet, "same", &[0, 7])?;
         holds(fleet, "forced", &[7, 7])
+    });
+}
+
+#[test]
+fn a_schedule_keeps_the_snapshot_that_a_clone_waits_for() {
+    with_fleet("drivers_pruning", |fleet| {
+        set_up(fleet, &["n1"])?;
+        fleet.json("n1", "volume create copy --size 2MiB")?;
+        let id = fleet.json("n1", "volume show copy")?["id"].take();
+        fleet.json("n1", "volume demote copy")?;
+        fleet.json("n1", "snapshot schedule db --keep 3x1s")?;
+        let newest = |after: u64| {
+            wait_for("a snapshot", SYNC_LIMIT, || {
+                let points = fleet.json("n1", "snapshot list db")?["volumes"][0]["points"].take();
+                items(&points)
+                    .last()
+                    .filter(|point| point["time"].as_u64() > Some(after))
+                    .cloned()
+                    .context("none")
+            })
+        };
+        let point = newest(0)?;
+        let source = must(fleet, "volume show db")?["id"].take();
+        let job =
+            json!({"volume": source, "point": point["id"], "is_live": false, "done_bytes": 0, "lineage": ""});
+        let fill = json!({"source": "1", "what": "a copy", "is_finished": false, "job": job});
+        let request = json!({"op": "volume_fill", "volume": "copy", "id": id, "fill": fill});
+        status::ask::<Value>(&fleet.home("n1/admin.sock"), &request)?;
+        newest(point["time"].as_u64().context("no time")? + 4)?;
+        fleet.json("n1", "volume promote copy")?;
+        holds(fleet, "copy", &[7, 7])
     });
 }
 

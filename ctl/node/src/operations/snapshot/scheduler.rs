@@ -76,7 +76,9 @@ async fn turn(ops: &Arc<Operations>, schedule: &Schedule, name: &str) -> Result<
     // Prune after a failure, too: the catalog may be full. An operator may have changed the retention meanwhile.
     let points = points_of(ops, &volumes).await?;
     for id in surplus(&schedule.keep, &points, wall_ms() / 1000) {
-        if is_in_force(ops, schedule) {
+        // A later turn deletes a snapshot that a clone still has to read.
+        let is_free = volumes.iter().all(|volume| ops.state().check_not_copied(volume.id, Some(id)).is_ok());
+        if is_free && is_in_force(ops, schedule) {
             let removed = remove(&ops.cluster, &volumes, id, false).await;
             if let Err(why) = removed {
                 return taken.and(Err(why.reworded(|why| format!("an old snapshot was not deleted: {why}"))));
