@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::{Fleet, with_fleet};
-use blkrepl_tests::proc::{Finished, refused, run_signalled};
+use blkrepl_tests::proc::{Finished, Proc, refused, run_signalled};
 use blkrepl_tests::status::{self, VolumeStatus, items, text};
 use blkrepl_tests::verify::connect_any;
-use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -219,7 +219,18 @@ fn ctrl_c_cancels_a_job_and_health_warns_of_one_that_is_stuck() {
         let states =
             Vec::from_iter(items(&fleet.json("n1", "job list")?).iter().map(|job| job["state"].clone()));
         ensure!(states == ["cancelled"; 2], "{states:?}");
-        refused(&fleet.typed("n1", "job cancel 3")?, &["no job 3"])
+        refused(&fleet.typed("n1", "job cancel 3")?, &["no job 3"])?;
+
+        promote(fleet)?;
+        must(fleet, "n1", "node undrain n2")?;
+        begin(fleet, &json!({"op": "node_drain", "node": "n1", "force": true}))?;
+        let mut command = Command::new(blkrepl()?);
+        command.arg("--admin").arg(fleet.home("n1/admin.sock")).args(["node", "drain", "n1", "--force"]);
+        let mut second = Proc::spawn("blkrepl", &mut command, &fleet.home("second.log"))?;
+        wait_until("its first line", COMMAND_LIMIT, || !second.output().is_empty())?;
+        second.end(Signal::INT, COMMAND_LIMIT)?;
+        ensure!(second.output().contains("job 3 goes on"), "{}", second.output());
+        Ok(())
     });
 }
 

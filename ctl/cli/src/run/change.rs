@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
+use blkrepl_api::remote::Folder;
 use blkrepl_api::{Done, Refusal, Request, TypedRequest, render, request};
 use blkrepl_host::console;
 use blkrepl_host::signals::CtrlC;
@@ -61,9 +62,30 @@ impl Invocation {
         Ok(self.ask_until_done(request, timeout, volume, &mut |step| bar.show(step))?)
     }
 
-    /// As [`Self::change`], for a request that begins a job. Ctrl-C cancels the job. Any other end of this process, and
-    /// a second Ctrl-C, leave the job running.
+    /// As [`Self::run_job`], for a job that removes `node`. With the folder of a client, another node is asked.
+    pub(crate) fn run_removal(
+        &self,
+        node: &str,
+        request: &impl TypedRequest<Reply = Done>,
+    ) -> anyhow::Result<()> {
+        if Folder::of(&self.socket).is_some_and(|folder| folder.node.is_none()) {
+            let status = self.partial_status(&[])?;
+            let other = status.nodes.iter().find(|it| it.name != node && it.reachable && !it.vote_only);
+            if status.asked == node
+                && let Some(other) = other
+            {
+                return Self::new(self.socket.join(&other.name), self.json).run_job(request);
+            }
+        }
+        self.run_job(request)
+    }
+
+    /// As [`Self::change`], for a request that begins a job. Ctrl-C cancels the job that it has begun. Any other end of
+    /// this process, and a second Ctrl-C, leave the job running.
     pub(crate) fn run_job(&self, request: &impl TypedRequest<Reply = Done>) -> anyhow::Result<()> {
+        self.catch_up();
+        // An equal command watches the job that runs already. A node of an earlier release has no jobs.
+        let earlier = self.ask(&request::Jobs {}).unwrap_or_default().last().map(|job| job.progress.id);
         let ctrl_c = CtrlC::catch()?;
         let mut bar = Bar::default();
         let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {
@@ -71,9 +93,15 @@ impl Invocation {
                 return bar.show(step);
             }
             bar.clear();
-            if let Some(job) = step.job {
-                let cancelled = self.ask(&request::JobCancel { job: job.id, own: true });
-                console::err(cancelled.map_or_else(|why| format!("blkrepl: {why}"), |done| done.text));
+            match step.job.map(|job| job.id) {
+                Some(job) if Some(job) > earlier => {
+                    let cancelled = self.ask(&request::JobCancel { job, own: true });
+                    console::err(cancelled.map_or_else(|why| format!("blkrepl: {why}"), |done| done.text));
+                }
+                Some(job) => console::err(format_args!(
+                    "job {job} goes on, because another command has begun it; `blkrepl job cancel {job}` cancels it"
+                )),
+                None => {}
             }
             ctrl_c.end_process();
         });

@@ -6,6 +6,7 @@ use std::time::Duration;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::health::what_stops;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::jobs::Task;
 use blkrepl_cluster::{ClusterOp, Duty, Level, NodeKind};
 use blkrepl_core::types::NodeId;
@@ -81,11 +82,27 @@ async fn conclude(runner: &JobRunner, name: &str, force: bool) -> Result<Done, R
     let ops = &runner.ops;
     let state = runner.cluster.state();
     let forced = services::forced_on(&state, name);
-    let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}");
+    let others = other_drained_voters(runner, name);
+    let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}{others}");
     let Some((what, loses_quorum)) = stops_with(ops, name).await else { return Ok(Done::of_cluster(text)) };
     let text = format!("{text}. But do not stop {name}: that would stop {what}. See `blkrepl health`");
     let kind = if loses_quorum { RefusalKind::NoQuorum } else { RefusalKind::InUse };
     if force { Ok(Done::of_cluster(text)) } else { Err(kind.with(text)) }
+}
+
+/// A warning if the quorum would be lost when all drained nodes stop. It is no refusal, because a node may stay drained
+/// and keep running for good.
+fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
+    let state = runner.cluster.state();
+    let voters = runner.cluster.control.voters();
+    let drained = Vec::from_iter(
+        voters.iter().filter(|id| !state.does_full_part(**id)).map(|id| state.node_label(*id)),
+    );
+    let is_among = drained.len() > 1 && drained.iter().any(|other| other == name);
+    if !is_among || is_quorum(voters.len() - drained.len(), voters.len()) {
+        return String::new();
+    }
+    format!(". The drained nodes {} must not all be down at once, or the quorum is lost", drained.join(", "))
 }
 
 /// Makes a drained node fully available again, and cancels its jobs. Its former volumes stay where they are.

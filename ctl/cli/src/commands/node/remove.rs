@@ -24,6 +24,6 @@ pub(crate) struct NodeRemoveArgs {
 
 impl NodeRemoveArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.run_job(&self.request)
+        invocation.run_removal(&self.request.node, &self.request)
     }
 }
