@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use toml::Table;
 
+use super::cluster_file::Volume;
 use super::cluster_file::present::Present;
 use super::cluster_file::print::{self, Section};
 use crate::help::examples;
@@ -27,7 +28,18 @@ pub(crate) struct ExportArgs {
 
 impl ExportArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let mut setup = Present::certain(invocation)?.wished();
+        let present = Present::certain(invocation)?;
+        let layout = present.setup.volumes.clone();
+        let mut setup = present.wished();
+        if invocation.json {
+            // Programs read here where the replicas lie.
+            for (name, volume) in layout {
+                setup
+                    .volumes
+                    .entry(name)
+                    .and_modify(|wished| *wished = Volume { copies: wished.copies, ..volume });
+            }
+        }
         if !self.secrets {
             setup.hide_secrets();
         }
