@@ -260,6 +260,10 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         lies_on(fleet, "db", &["n1", "n2"])?;
         ensure!(fleet.typed("n1", "export")?.ok()?.stdout == fs::read_to_string(&file)?);
         ensure!(fleet.json("n1", &apply)?["changes"] == json!([]));
-        refused(&fleet.typed("n1", "volume set db --copies 1")?, &["has 2 replicas", "remove-replica"])
+        refused(&fleet.typed("n1", "volume set db --copies 1")?, &["has 2 replicas", "remove-replica"])?;
+        fleet.json("n1", "volume set db --copies 3")?;
+        let said = fleet.typed("n1", "volume remove-replica db --on n2 --dry-run")?.ok()?.stdout;
+        ensure!(said.contains("keeps only 1 copy") && said.contains("--copies 3"), "{said}");
+        Ok(())
     });
 }

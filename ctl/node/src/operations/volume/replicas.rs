@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::jobs::copies_text;
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
 use blkrepl_cluster::planner::Purpose;
@@ -252,10 +253,32 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Re
         state.check_removable(record, on)?;
         removal::check_equal(ops, &[record], on_name, terms).await?;
         if terms.dry_run {
-            return Ok(dry_run(&ops.cluster, record, plan(&ops.cluster, &state, record, on).await?));
+            let text = plan(&ops.cluster, &state, record, on).await? + &lowered_wish(&state, record, on);
+            return Ok(dry_run(&ops.cluster, record, text));
         }
     }
-    remove_from(ops, record, on).await
+    let mut done = remove_from(ops, record, on).await?;
+    if !done.again {
+        done.text += &lowered_wish(&state, record, on);
+    }
+    Ok(done)
+}
+
+/// A remark if the removal of a replica also calls off a copy that the cluster would have made.
+fn lowered_wish(state: &ClusterState, record: &VolumeRecord, on: NodeId) -> String {
+    let (Some(wish), Some(_)) = (&record.wish, record.replica(on)) else { return String::new() };
+    let left = record.replicas.len() - 1;
+    let is_due = wish.copies > record.replicas.len()
+        || wish.copies > left && record.member(on).is_none() && state.pools.rebuilds.contains_key(&record.id);
+    if !is_due || state.replacement(record).is_some() {
+        return String::new();
+    }
+    format!(
+        ". From then on it keeps only {}; `blkrepl volume set {} --copies {}` has the cluster make up for that",
+        copies_text(left),
+        record.name,
+        wish.copies
+    )
 }
 
 /// What [`remove_from`] would do.
