@@ -72,7 +72,7 @@ fn cluster(volumes: u64, lost: Option<NodeId>) -> Result<ClusterState> {
 }
 
 fn rooms(state: &ClusterState) -> Rooms {
-    let room = Room { size: 1 << 44, free: 1 << 44, promised: 0 };
+    let room = Room { size: 1 << 44, free: 1 << 44, promised: 0, file_system: None };
     state.nodes.keys().map(|node| (*node, vec![(None, Ok(room))])).collect()
 }
 

@@ -39,6 +39,9 @@ pub struct StorageView {
     /// The limits of a pool; absent if they are the default.
     #[serde(default, skip_serializing_if = "PoolLimits::is_default")]
     pub limits: PoolLimits,
+    /// Only if several pools of the node lie on one file system: its device number. These pools share their room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<u64>,
 }
 
 /// The size of a pool or file system, and what is left of it.
@@ -102,6 +105,7 @@ impl StorageView {
             path: backing.to_string(),
             room: None,
             error: None,
+            file_system: None,
             limits: PoolLimits::default(),
         }
     }

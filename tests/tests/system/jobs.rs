@@ -125,6 +125,8 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
             fleet
                 .json("n1", &format!("pool add {pool} --on n1,n2,n3 --dir {}", fleet.home(pool).display()))?;
         }
+        let pools = fleet.json("n1", "pool list")?;
+        ensure!(items(&pools).iter().all(|pool| pool["file_system"].is_u64()), "{pools}");
         fleet.json("n1", &format!("volume create db {VOLUME} --replicas n1,n2 --pool slow"))?;
         lies_on(fleet, "db", &["n1", "n2"])?;
         connect_any(&fleet.targets_of("db", &NODES), FAILOVER_LIMIT)?.write(0, &[7; 4096])?;

@@ -85,6 +85,12 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         };
         storage.push(view(Some(name), backing, room));
     }
+    let file_system =
+        |pool: &StorageView| (pool.kind == StorageKind::Dir).then(|| device_of(Path::new(&pool.path)))?;
+    let all = Vec::from_iter(storage.iter().map(file_system));
+    for (pool, own) in storage.iter_mut().zip(&all) {
+        pool.file_system = own.filter(|own| all.iter().filter(|other| **other == Some(*own)).count() > 1);
+    }
     for dir in dirs {
         let device = device_of(dir);
         let dir = dir.to_string_lossy();

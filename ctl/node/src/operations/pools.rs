@@ -177,6 +177,7 @@ fn as_rooms(measured: impl Iterator<Item = (NodeId, Vec<StorageView>)>) -> Rooms
             size: room.size_bytes,
             free: room.free_bytes,
             promised: room.promised_bytes,
+            file_system: storage.file_system,
         });
         (storage.pool, room.ok_or_else(|| Refusal::failed(storage.error.unwrap_or_default())))
     };

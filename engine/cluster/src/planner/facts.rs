@@ -18,6 +18,8 @@ pub struct Room {
     pub free: u64,
     /// What the replicas there take in addition, once all their blocks are written.
     pub promised: u64,
+    /// The places of a node that have the same number here lie on one file system, and so share their room.
+    pub file_system: Option<u64>,
 }
 
 /// For each node that has answered: the room of each place, or why the node cannot use it.

@@ -49,7 +49,7 @@ pub enum Origin {
     /// An operator creates a volume, and may overbook a pool that has no limit.
     Operator,
     /// The cluster repairs or moves a volume. It takes no room that other volumes were promised, unless an operator has
-    /// set a limit for the pool, or has accepted the risk `overfill` of the node [L2].
+    /// set a limit above 100% for the pool, or has accepted the risk `overfill` of the node [L2].
     Cluster,
 }
 
@@ -79,6 +79,7 @@ pub(super) struct Account {
     limit: Option<u64>,
     /// The cluster's own work may take promised room.
     may_overbook: bool,
+    file_system: Option<u64>,
     is_open: bool,
     /// An operator has emptied the pool, so the cluster's own work keeps out.
     pub(super) is_emptied: bool,
@@ -144,7 +145,9 @@ impl<'a> Ledger<'a> {
                         booked: 0,
                         limit,
                         may_overbook: !is_thick
-                            && (limit.is_some() || state.findings.accepted.contains(&risk)),
+                            && (limit.is_some_and(|most| most > room.size)
+                                || state.findings.accepted.contains(&risk)),
+                        file_system: room.file_system,
                         is_open: state.check_open(node, pool).is_ok(),
                         is_emptied: pool.is_some_and(|pool| state.jobs.has_emptied(node, pool)),
                     }
@@ -176,9 +179,9 @@ impl<'a> Ledger<'a> {
         let mut ledger = Self::new(state, rooms);
         for volume in facts.volumes.keys().filter_map(|id| state.volumes.get(id)) {
             for new in volume.replicas.iter().filter(|replica| replica.last_member.is_none()) {
-                if let Some(account) = ledger.account_mut(new.node, state.pool_of(volume, new.node)) {
+                let data = i128::from(Size::of(volume, facts).data);
+                for account in ledger.sharing(new.node, state.pool_of(volume, new.node)) {
                     // A part may be there already, and no more can come than the place has promised.
-                    let data = i128::from(Size::of(volume, facts).data);
                     account.free = (account.free - data).max(account.unpromised);
                 }
             }
@@ -188,6 +191,16 @@ impl<'a> Ledger<'a> {
 
     fn account_mut(&mut self, node: NodeId, pool: Option<&str>) -> Option<&mut Account> {
         self.nodes.get_mut(&node)?.places.iter_mut().find(|(name, _)| *name == pool)?.1.as_mut().ok()
+    }
+
+    /// The account of a place, and those of the other places on its file system.
+    fn sharing(&mut self, node: NodeId, pool: Option<&str>) -> Vec<&mut Account> {
+        let own = self.account_mut(node, pool).and_then(|account| account.file_system);
+        let places = self.nodes.get_mut(&node).into_iter().flat_map(|load| &mut load.places);
+        let accounts = places.filter_map(|(name, account)| Some((*name, account.as_mut().ok()?)));
+        let shared =
+            accounts.filter(|(name, account)| *name == pool || own.is_some() && account.file_system == own);
+        shared.map(|(_, account)| account).collect()
     }
 
     /// The places that may get replicas at all, with their sizes.
@@ -251,7 +264,7 @@ impl<'a> Ledger<'a> {
 
     /// Counts a replica that the state has, but that was made after the measurement.
     pub fn book_late(&mut self, volume: &VolumeRecord, node: NodeId) {
-        if let Some(account) = self.account_mut(node, self.state.pool_of(volume, node)) {
+        for account in self.sharing(node, self.state.pool_of(volume, node)) {
             account.unpromised -= i128::from(volume.geometry.size());
         }
     }
@@ -268,9 +281,11 @@ impl<'a> Ledger<'a> {
     }
 
     fn add(&mut self, node: NodeId, pool: Option<&str>, size: Size, sign: i128) {
-        if let Some(account) = self.account_mut(node, pool) {
+        for account in self.sharing(node, pool) {
             account.free -= sign * i128::from(size.data);
             account.unpromised -= sign * i128::from(size.whole);
+        }
+        if let Some(account) = self.account_mut(node, pool) {
             account.booked += sign * i128::from(size.volume);
         }
     }

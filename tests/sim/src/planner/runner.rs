@@ -27,6 +27,7 @@ impl World {
                     size: disk.size,
                     free: self.free(place),
                     promised: self.volumes_in(place).map(to_come).sum(),
+                    file_system: None,
                 };
                 rooms.entry(place.0).or_default().push((place.1.clone(), Ok(room)));
             }

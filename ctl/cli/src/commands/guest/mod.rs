@@ -78,7 +78,8 @@ fn room(invocation: &Invocation, copies: u8, pool: Option<&str>) -> Result<()> {
     if room.nodes < copies.into() {
         // The guests on a storage can start even if too few nodes take a new disk.
         let nodes = client::partial_status(&invocation.socket, &[], ROOM_TIMEOUT)?.nodes;
-        room = CapacityView::of_disks(&nodes, pool, copies);
+        let disks = CapacityView::of_disks(&nodes, pool, copies);
+        room = CapacityView { free_bytes: room.free_bytes.min(disks.free_bytes), ..disks };
     }
     ensure!(room.nodes > 0 || pool.is_none(), "no node that answers has this pool; see `blkrepl pool list`");
     let CapacityView { size_bytes: size, free_bytes: free, .. } = room;

@@ -154,7 +154,7 @@ impl Bench {
             };
             let promised = state.volumes.values().filter(is_here).map(|it| it.geometry.size()).sum();
             let size = self.sizes.get(&(node, pool.clone())).copied().unwrap_or(1 << 40);
-            (pool, Ok(Room { size, free: size, promised }))
+            (pool, Ok(Room { size, free: size, promised, file_system: None }))
         };
         let rooms = |node: NodeId| {
             let pools = state.pools.of(node).map(|(name, _)| Some(name.clone())).chain([None]);

@@ -180,6 +180,24 @@ fn a_full_or_emptied_pool_is_the_last_choice_of_a_creation_and_none_of_a_repair(
     assert_eq!(chosen(&b, 1 << 40, 1, Origin::Cluster), Some(0));
 }
 
+#[test]
+fn promised_room_stays_free_under_a_limit_of_100_percent_and_across_the_pools_of_a_file_system() {
+    let mut b = Bench::new("a", []);
+    ["gold", "silver"].into_iter().for_each(|pool| b.add_pool(pool, &[0]));
+    let size = Size { volume: 60 * MIB, whole: 60 * MIB, data: 0 };
+    for (overbook_percent, file_system, fits) in
+        [(0, None, true), (0, Some(1), false), (100, Some(1), false), (200, Some(1), true)]
+    {
+        let limits = crate::pools::PoolLimits { overbook_percent, ..Default::default() };
+        b.c.must(ClusterOp::Pool(PoolOp::Limit { name: "silver".into(), limits }));
+        let room = Room { size: 100 * MIB, free: 100 * MIB, promised: 0, file_system };
+        let rooms = [(node(0), ["gold", "silver"].map(|pool| (Some(pool.into()), Ok(room))).into())].into();
+        let mut ledger = Ledger::new(&b.c.state, &rooms);
+        ledger.book(node(0), Some("gold"), size);
+        assert_eq!(ledger.check(node(0), Some("silver"), size, Origin::Cluster).is_ok(), fits);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
