@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blkrepl_cluster::Level;
 
@@ -13,6 +13,8 @@ use crate::{Done, Refusal, RefusalKind, Request, StatusView, TypedRequest, Volum
 
 /// Pause between two steps of a change: initial value and maximum.
 const STEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// A node knows the command of a cancelled job for 2 s. This is safely below that.
+const LATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's admin socket. Make one for each command or job, because it [catches up](Self::catch_up) only once.
 pub struct Admin {
@@ -109,6 +111,7 @@ impl Admin {
         let mut first = None;
         let mut reached = (None, None);
         loop {
+            let sent = Instant::now();
             let done: Done = client::ask_as(&self.socket, request, timeout)?;
             if !done.again {
                 return Ok(done);
@@ -124,6 +127,13 @@ impl Admin {
             };
             reached = at;
             std::thread::sleep(pause);
+            // After a pause, as by Ctrl-Z, the node would take the request for a new command. So ask for the job by its
+            // id, which fails if it was cancelled meanwhile.
+            if let Some(job) = done.job
+                && sent.elapsed() >= LATE_TIMEOUT
+            {
+                self.ask(&request::JobWatch { job: job.id })?;
+            }
             // Fail if the name no longer refers to the same volume: between two steps, another command may give the
             // name to another volume.
             if let Some(name) = volume {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
@@ -228,10 +229,22 @@ fn ctrl_c_cancels_a_job_and_health_warns_of_one_that_is_stuck() {
         begin(fleet, &json!({"op": "node_drain", "node": "n1", "force": true}))?;
         let mut command = Command::new(blkrepl()?);
         command.arg("--admin").arg(fleet.home("n1/admin.sock")).args(["node", "drain", "n1", "--force"]);
-        let mut second = Proc::spawn("blkrepl", &mut command, &fleet.home("second.log"))?;
-        wait_until("its first line", COMMAND_LIMIT, || !second.output().is_empty())?;
+        let mut start = || {
+            let process = Proc::spawn("blkrepl", &mut command, &fleet.home("command.log"))?;
+            wait_until("its first line", COMMAND_LIMIT, || !process.output().is_empty()).map(|()| process)
+        };
+        let mut second = start()?;
         second.end(Signal::INT, COMMAND_LIMIT)?;
         ensure!(second.output().contains("job 3 goes on"), "{}", second.output());
+
+        // A command that is suspended for longer than the node remembers it does not undo the cancellation.
+        let mut third = start()?;
+        third.signal(Signal::STOP)?;
+        std::thread::sleep(Duration::from_secs(1));
+        fleet.json("n1", "job cancel 3")?;
+        std::thread::sleep(Duration::from_secs(2));
+        third.signal(Signal::CONT)?;
+        ensure!(!third.wait(COMMAND_LIMIT)?.success() && last_job(fleet)?["id"] == 3, "{}", third.output());
         Ok(())
     });
 }
