@@ -40,7 +40,7 @@ impl Round<'_> {
     /// The next step of an import whose command has ended.
     pub(super) fn conclude(&mut self, job: u64, import: &Import, watch: &Watch) -> Verdict {
         let state = self.state;
-        let Some(snapshot) = import.snapshot.as_ref() else { return Verdict::Done };
+        let Some(snapshot) = import.snapshot.as_ref() else { return self.await_writer(job, import) };
         let mut volumes = import.volumes.iter().filter_map(|name| state.volume_by_name(name));
         if let Some(clone) = volumes.find(|volume| volume.copy_job().is_some()) {
             let text = format!("its command has ended, and the nodes finish volume {}", clone.name);
@@ -54,6 +54,23 @@ impl Round<'_> {
         }
         let text = format!("deletes its snapshot {}", snapshot.name);
         self.take_for(job, Step::DeleteSnapshot(job, snapshot.clone()), text)
+    }
+
+    /// A command that is suspended or hangs keeps its volume closed. Its job stays, so that health warns of it.
+    fn await_writer(&self, job: u64, import: &Import) -> Verdict {
+        let state = self.state;
+        let later =
+            || state.jobs.running().filter(|other| other.id > job).filter_map(|it| it.order.task.import());
+        let is_held = |name: &&String| {
+            state
+                .volume_by_name(name)
+                .is_some_and(|volume| volume.unfinished().is_some() && volume.holder().is_some())
+                && later().all(|other| !other.volumes.contains(name))
+        };
+        let Some(name) = import.volumes.iter().find(is_held) else { return Verdict::Done };
+        let text =
+            format!("its command is silent, and still holds the unfinished volume {name}; resume or kill it");
+        Verdict::Held(Refusal::failed(text).into())
     }
 }
 

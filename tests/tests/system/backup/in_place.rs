@@ -130,11 +130,12 @@ fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_on
         ensure!(cluster.must("export")?["service"]["shop"]["stopped"].is_null());
         let leader = text(&cluster.status_of("n1")?.more["leader"]).to_owned();
         cluster.kill(&leader).and_then(|()| cluster.restart(&leader))?;
-        last_is(cluster, "failed", false)?;
         // After a failover, the attachment of the killed command would last a minute.
-        if cluster.must("volume show vol0")?["attached"] == "n1" {
-            cluster.must("volume detach vol0 --client n1")?;
-        }
+        wait_for("no attachment", SYNC_LIMIT, || {
+            let is_attached = cluster.must("volume show vol0")?["attached"] == "n1";
+            if is_attached { cluster.must("volume detach vol0 --client n1").map(drop) } else { Ok(()) }
+        })?;
+        last_is(cluster, "failed", false)?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)?;
 
         let mut held = begin(cluster, "n2")?;

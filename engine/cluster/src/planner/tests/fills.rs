@@ -60,6 +60,20 @@ fn the_service_of_a_killed_command_starts_again_and_that_of_a_running_one_does_n
 }
 
 #[test]
+fn the_job_of_a_silent_command_is_stuck_while_that_command_holds_its_volume() {
+    let mut b = with_service();
+    b.begin(restore());
+    b.c.must(fill(false));
+    let by = member(FIRST, 1);
+    b.c.must(ClusterOp::Attach { volume: V, client: "host".into(), by, tenure: None, writes: true });
+    b.run(60);
+    assert!(b.end_of(1).is_none() && b.c.state.jobs.all[0].progress.obstacle.is_some());
+    b.c.must(ClusterOp::Evict { volume: V, client: "host".into() });
+    b.run(10);
+    assert!(b.is_enabled() && b.end_of(1).is_some());
+}
+
+#[test]
 fn a_job_starts_no_service_that_an_operator_or_a_later_job_has_stopped() {
     let stop = || ClusterOp::Service(ServiceOp::Enable { name: "db".into(), enabled: false });
     let end = |job| ClusterOp::Job(JobOp::End(job, End::Done));
