@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-#[cfg(feature = "remote")]
 use crate::capacity::CapacityView;
+#[cfg(feature = "remote")]
 use crate::remote::{self, Folder};
 use crate::{
     REQUEST_BYTES_MAX, Refusal, RefusalBody, RefusalKind, Request, StatusView, TypedRequest, request,

@@ -169,7 +169,7 @@ impl Judge<'_> {
 
     /// One finding for all jobs in a state, with the first of them in full.
     fn jobs(&mut self, state: JobState, kind: K) {
-        // A volume that is being filled has a finding of its own.
+        // Clones and restores are everyday work. Only one that is stuck deserves a finding.
         let counts =
             |job: &&JobView| job.state == state && (state == JobState::Stuck || job.volumes.is_empty());
         let mut jobs = self.status.jobs.iter().filter(counts);
