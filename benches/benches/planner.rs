@@ -29,6 +29,8 @@ const FIRST: u64 = 10;
 const RATIO_MAX: f64 = 15.0;
 /// The fastest of so many runs counts.
 const RUNS: usize = 9;
+/// The memory that is written before each run, as a node does other work between two decisions.
+const OTHER_BYTES: usize = 128 << 20;
 
 fn main() -> ExitCode {
     blkrepl_benches::exit_code("planner", run())
@@ -99,7 +101,10 @@ fn facts(state: &ClusterState) -> Facts {
 /// The fastest run of `work`, which says whether it has reached what it is to measure.
 fn time(what: &'static str, work: impl Fn() -> bool) -> Result<(&'static str, Duration)> {
     let mut fastest = Duration::MAX;
-    for _ in 0..RUNS {
+    let mut other = vec![0u8; OTHER_BYTES];
+    for run in 0..RUNS {
+        // Otherwise only the smaller state would be in the processor's caches.
+        black_box(&mut other).fill(run as u8);
         let start = Instant::now();
         ensure!(black_box(work()), "{what}: the planner has decided otherwise");
         fastest = fastest.min(start.elapsed());
