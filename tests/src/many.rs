@@ -24,9 +24,22 @@ impl Cluster {
     /// # Errors
     /// If a command fails. None is repeated.
     pub fn create_many(&self, numbers: Range<usize>, size: u64) -> Result<()> {
+        self.create_many_on(numbers, size, |_| "n1,n2".into())
+    }
+
+    /// As [`Self::create_many`], on the nodes that `replicas` lists for each number.
+    ///
+    /// # Errors
+    /// If a command fails. None is repeated.
+    pub fn create_many_on(
+        &self,
+        numbers: Range<usize>,
+        size: u64,
+        replicas: impl Fn(usize) -> String + Sync,
+    ) -> Result<()> {
         let size = size.to_string();
         let create = |number| {
-            let args = ["volume", "create", &name(number), "--size", &size, "--replicas", "n1,n2"];
+            let args = ["volume", "create", &name(number), "--size", &size, "--replicas", &replicas(number)];
             self.cli("n1", &args)?.ok().map(drop)
         };
         std::thread::scope(|scope| {

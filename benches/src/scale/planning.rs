@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_tests::many::name;
 use blkrepl_tests::usage::cpu_time;
 use blkrepl_tests::{Cluster, ClusterOptions, status};
 use serde_json::{Value, json};
@@ -24,13 +23,14 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()> {
     let (nodes, volumes) = if options.quick { QUICK } else { LARGEST };
     let volumes = options.volumes.last().copied().unwrap_or(volumes);
-    let mut bed = Bed::start_as(&options.dir, ClusterOptions::plain(1 << 20, nodes as u64))?;
+    let mut bed = Bed::start_as(&options.dir, ClusterOptions::with_data_nodes(1 << 20, nodes as u64))?;
     let cluster = &bed.cluster;
     cluster.wait_formed()?;
-    for number in 0..volumes {
-        let [first, second] = [number, number + 1].map(|at| format!("n{}", 1 + at % nodes.div_ceil(2)));
-        cluster.create_volume(&name(number), 1 << 20, &[&first, &second])?;
-    }
+    let pair =
+        |number: usize| [number, number + 1].map(|at| format!("n{}", 1 + at % nodes.div_ceil(2))).join(",");
+    let begun = Instant::now();
+    cluster.create_many_on(0..volumes, 1 << 20, pair)?;
+    report.number(&format!("{volumes} volumes are created"), begun.elapsed().as_secs_f64(), "s");
     cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)?;
     let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
 

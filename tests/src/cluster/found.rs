@@ -127,10 +127,10 @@ impl Cluster {
         self.on_host(&entry.name, || proc::run(&mut command, COMMAND_LIMIT))?.ok().map(drop)
     }
 
-    /// Waits until all nodes take part, and as many vote as can: an odd number.
+    /// Waits until all nodes take part, and as many vote as can: an odd number, up to seven.
     fn wait_voters(&self) -> Result<()> {
         self.wait_formed()?;
-        let wanted = (self.entries.len() - 1) | 1;
+        let wanted = ((self.entries.len() - 1) | 1).min(7);
         wait_for("the new nodes to vote", START_LIMIT, || {
             self.entries.iter().try_for_each(|entry| {
                 let nodes = self.status_of(&entry.name)?.nodes;
