@@ -168,7 +168,11 @@ impl Decision {
             Step::DeleteSnapshot(..) => now.jobs.last_id == then.jobs.last_id,
             _ if epoch(then) != epoch(now) || has_lost_removal => false,
             Step::Add(new) if !matches!(new.purpose, Purpose::Inherit(_)) => {
-                now.does_full_part(new.node) && !self.has_filled(new.node, then, now)
+                let limits =
+                    |state: &ClusterState| new.pool.as_deref().map(|pool| state.pools.limits_of(pool));
+                now.does_full_part(new.node)
+                    && limits(then) == limits(now)
+                    && !self.has_filled(new.node, then, now)
             }
             _ => true,
         }

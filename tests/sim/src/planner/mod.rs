@@ -100,10 +100,11 @@ mod tests {
     }
 
     /// A stalled job without a warning, a barred node that had no fault, a replica that kept to a crowded zone, a
-    /// copy whose data counted twice, and a rebalance that went back and forth between two waits.
+    /// copy whose data counted twice, a rebalance that went back and forth between two waits, and a step that a new
+    /// limit had overtaken.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
-        for seed in [277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238] {
+        for seed in [277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }
     }
