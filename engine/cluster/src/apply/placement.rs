@@ -39,7 +39,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
                 state.volumes.get(&volume).ok_or_else(|| Refused::NoSuchVolume(volume.to_string()))?;
             let old = state.wish(record).into_owned();
             let has = state.wish_of_layout(record).copies;
-            let wish = Wish { copies, ..old.clone() };
+            let wish = Wish { copies, added: 0, ..old.clone() };
             wish.check()?;
             if copies < has && copies != old.copies {
                 return Err(Refused::WrongState(format!(

@@ -25,7 +25,9 @@ pub(super) fn follow(
     }
     // A replica that an operator has added counts once it is in sync. If it stands in for a lost one, the number stays.
     if state.replacement(volume).is_none() {
-        wish.copies = wish.copies.max(volume.in_sync.len());
+        let more = volume.in_sync.len().saturating_sub(wish.copies);
+        wish.copies += more;
+        wish.added += more;
     }
     set(state, id, wish);
 }
@@ -59,7 +61,9 @@ fn follow_removal(
         None => {
             let mut removals = state.jobs.removals().filter(|(_, removal)| removal.node == gone);
             if !removals.any(|(_, removal)| state.keeps_copies_without(volume, removal)) {
-                wish.copies = wish.copies.min(volume.replicas.len());
+                let fewer = wish.copies.saturating_sub(volume.replicas.len());
+                wish.copies -= fewer;
+                wish.added = wish.added.saturating_sub(fewer);
             }
             wish.nodes.remove(&gone);
         }

@@ -22,6 +22,10 @@ pub struct Wish {
     /// The nodes that an operator has named. The cluster chooses the others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<NodeId>,
+    /// How many of the copies have come by `volume add-replica`. Scripts add a replica in order to remove a node, so
+    /// the removal of a node gives such a copy up.
+    #[serde(default)]
+    pub added: usize,
 }
 
 impl Wish {
@@ -66,14 +70,14 @@ impl ClusterState {
         let nodes = BTreeSet::from_iter(volume.nodes().filter(|node| Some(*node) != new));
         let was_named = nodes.iter().any(|node| self.pools.of(*node).count() > 1);
         let pool = if was_named { self.shared_pool(volume).map(Into::into) } else { None };
-        Wish { copies: nodes.len(), pool, nodes }
+        Wish { copies: nodes.len(), pool, nodes, added: 0 }
     }
 
     /// True if a volume is to keep its number of copies, although a job removes one of its nodes. Otherwise the
     /// operator has named that node for the volume, and gives its copy up.
     #[must_use]
     pub fn keeps_copies_without(&self, volume: &VolumeRecord, removal: &Removal) -> bool {
-        volume.wish.as_ref().is_some_and(|wish| {
+        volume.wish.as_ref().filter(|wish| wish.added == 0).is_some_and(|wish| {
             removal.heir.is_some()
                 || !wish.nodes.contains(&removal.node)
                 || self.pools.rebuilds.contains_key(&volume.id)

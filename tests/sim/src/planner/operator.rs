@@ -125,7 +125,7 @@ impl World {
             home: None,
         };
         let seconds = self.rng.pick(&[None, Some(5), Some(30), Some(120)]);
-        let wish = ClusterOp::Placement(PlacementOp::Wish(id, Wish { copies, pool, nodes }));
+        let wish = ClusterOp::Placement(PlacementOp::Wish(id, Wish { copies, pool, nodes, added: 0 }));
         self.data.insert(id, 0);
         self.commit(ClusterOp::Together(vec![
             create,

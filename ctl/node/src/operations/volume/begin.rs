@@ -103,6 +103,7 @@ fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
     Wish {
         copies: wanted.copies.map_or(new.replicas.len(), usize::from),
         pool: wanted.pool.clone(),
+        added: 0,
         nodes: new
             .replicas
             .iter()

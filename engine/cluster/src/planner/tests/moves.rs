@@ -198,6 +198,18 @@ fn promised_room_stays_free_under_a_limit_of_100_percent_and_across_the_pools_of
     }
 }
 
+#[test]
+fn a_replica_that_was_added_by_hand_stands_in_for_that_of_a_removed_node() {
+    let mut b = Bench::new("aaaa", [(8, vec![0, 1])]);
+    b.wish(2, None);
+    b.restore_after(600);
+    b.c.must(ClusterOp::AddReplica { volume: V, expected_epoch: b.volume().epoch, node: node(2) });
+    b.resync();
+    let removal = Removal { node: node(0), is_lost: false, discards_differing: false, heir: None };
+    assert_eq!((b.carry_out(Task::Remove(removal)), b.members()), (0, vec![1, 2]));
+    assert_eq!((b.c.state.wish(b.volume()).copies, b.c.state.wish(b.volume()).added), (2, 0));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
