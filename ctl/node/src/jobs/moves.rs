@@ -96,7 +96,8 @@ async fn carry_out(
     }
     let is_moving = |volume: &VolumeRecord| state.replacement(volume).is_some();
     // The end of its job marks a pool as emptied.
-    let has_to_mark = state.level >= Level::JOBS && is_unmarked(&state, &task);
+    let has_to_mark =
+        state.level >= Level::JOBS && !state.pools_emptied_by(&task).is_subset(&state.jobs.emptied_pools);
     if outlook.is_empty() && !has_to_mark && !state.volumes.values().any(is_moving) {
         return Ok(with_warnings(text, &outlook));
     }
@@ -104,13 +105,6 @@ async fn carry_out(
         Stage::Going(done) => Ok(done),
         Stage::Finished => Ok(with_warnings(text, &outlook)),
     }
-}
-
-/// True if the task empties a pool that is not on record as emptied yet.
-fn is_unmarked(state: &ClusterState, task: &Task) -> bool {
-    let Task::EmptyPool { pool, .. } = task else { return false };
-    let mut nodes = state.pools.by_node.iter().filter(|(_, pools)| pools.contains_key(pool));
-    nodes.any(|(node, _)| task.empties(*node, Some(pool)) && !state.jobs.has_emptied(*node, pool))
 }
 
 async fn look(runner: &JobRunner, state: &Arc<ClusterState>, task: &Task) -> Result<Outlook, Refusal> {

@@ -155,21 +155,20 @@ fn answer(runner: &JobRunner, stage: Stage, name: &str, lost: bool) -> Done {
     Done::of_cluster(sentences.join(". "))
 }
 
+/// The names of the volumes that `which` selects; `None` if there are none.
+fn names(state: &ClusterState, which: impl Fn(&VolumeRecord) -> bool) -> Option<String> {
+    let names = BTreeSet::from_iter(state.volumes.values().filter(|it| which(it)).map(|it| &it.name));
+    (!names.is_empty()).then(|| listed(&Vec::from_iter(names)))
+}
+
 /// Names the volumes that have fewer replicas than they wish for.
 fn missing_copies(state: &ClusterState) -> Option<String> {
-    let short = state.volumes.values().filter(|volume| volume.replicas.len() < state.wish(volume).copies);
-    let names = Vec::from_iter(BTreeSet::from_iter(short.map(|volume| &volume.name)));
-    let text =
-        format!("The cluster adds the missing copies of {} as soon as a node can take them", listed(&names));
-    (!names.is_empty()).then_some(text)
+    let names = names(state, |volume| volume.replicas.len() < state.wish(volume).copies)?;
+    Some(format!("The cluster adds the missing copies of {names} as soon as a node can take them"))
 }
 
 /// Names the volumes that have only one replica, and wish for no more.
 fn single_copies(state: &ClusterState) -> Option<String> {
-    let single = state.volumes.values().filter(|v| v.replicas.len() == 1 && state.wish(v).copies == 1);
-    let mut names: Vec<&str> = single.map(|v| v.name.as_str()).collect();
-    names.sort_unstable();
-    let text =
-        format!("There is only one copy of {}; `blkrepl volume add-replica` makes another", names.join(", "));
-    (!names.is_empty()).then_some(text)
+    let names = names(state, |volume| volume.replicas.len() == 1 && state.wish(volume).copies == 1)?;
+    Some(format!("There is only one copy of {names}; `blkrepl volume add-replica` makes another"))
 }

@@ -24,18 +24,26 @@ pub(super) fn begin(state: &mut ClusterState, index: LogIndex, order: Order) -> 
         state.jobs.clones.insert(volume, job);
         follow_clone(state, volume);
     } else if let Some(import) = job.order.task.import() {
-        *state = with_import(state, index, import)?;
+        check_import(state, import)?;
+        stop_services(state, index, import)?;
         state.jobs.all.push(job);
     }
     state.jobs.last_id += 1;
     Ok(())
 }
 
-/// The state in which the services of an import are stopped. All of them are, or none.
-fn with_import(state: &ClusterState, index: LogIndex, import: &Import) -> Result<ClusterState, Refused> {
+fn check_import(state: &ClusterState, import: &Import) -> Result<(), Refused> {
     import.volumes.iter().try_for_each(|name| check_name("volume", name))?;
     if state.jobs.running().filter(|job| job.order.task.fills()).count() >= RUNNING_MAX {
         return Err(Refused::maximum(RUNNING_MAX, "running imports"));
+    }
+    Ok(())
+}
+
+/// Stops all services of an import, or none.
+fn stop_services(state: &mut ClusterState, index: LogIndex, import: &Import) -> Result<(), Refused> {
+    if import.stopped.is_empty() {
+        return Ok(());
     }
     let mut next = state.clone();
     for name in &import.stopped {
@@ -45,7 +53,8 @@ fn with_import(state: &ClusterState, index: LogIndex, import: &Import) -> Result
         }
         services::apply(&mut next, index, ServiceOp::Enable { name: name.clone(), enabled: false })?;
     }
-    Ok(next)
+    *state = next;
+    Ok(())
 }
 
 /// A job is about to end. Its services may run again, and its clones are given up.

@@ -45,16 +45,9 @@ fn find_running(state: &mut ClusterState, id: u64) -> Option<&mut Job> {
 }
 
 fn note_emptied_pools(state: &mut ClusterState, id: u64) {
-    let Some(task) = state.jobs.running().find(|job| job.id == id).map(|job| job.order.task.clone()) else {
-        return;
-    };
-    let Task::EmptyPool { pool, .. } = &task else { return };
-    let nodes = state
-        .pools
-        .by_node
-        .iter()
-        .filter(|(node, pools)| pools.contains_key(pool) && task.empties(**node, Some(pool)));
-    state.jobs.emptied_pools.extend(nodes.map(|(node, _)| (*node, pool.clone())));
+    let Some(job) = state.jobs.running().find(|job| job.id == id) else { return };
+    let pools = state.pools_emptied_by(&job.order.task);
+    state.jobs.emptied_pools.extend(pools);
 }
 
 fn check_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {

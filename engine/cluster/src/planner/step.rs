@@ -164,7 +164,7 @@ impl Decision {
         let has_lost_removal = then.jobs.removals().any(|(job, _)| has_ended(job.id));
         match step {
             Step::Commit(job, _) => !has_ended(*job),
-            // A new job may have made the snapshot anew.
+            // A new job may have made another snapshot of that name.
             Step::DeleteSnapshot(..) => now.jobs.last_id == then.jobs.last_id,
             _ if epoch(then) != epoch(now) || has_lost_removal => false,
             Step::Add(new) if !matches!(new.purpose, Purpose::Inherit(_)) => {

@@ -360,6 +360,17 @@ impl ClusterState {
         self.check_open(node, location.and_then(Location::pool))
     }
 
+    /// The pools that count as [emptied](Jobs::emptied_pools) when a job with this task is done.
+    #[must_use]
+    pub fn pools_emptied_by(&self, task: &Task) -> BTreeSet<(NodeId, String)> {
+        let Task::EmptyPool { pool, .. } = task else { return BTreeSet::new() };
+        let nodes = self.pools.by_node.iter().filter(|(_, pools)| pools.contains_key(pool));
+        nodes
+            .filter(|(node, _)| task.empties(**node, Some(pool)))
+            .map(|(node, _)| (*node, pool.clone()))
+            .collect()
+    }
+
     /// A copy of the state in which a job with this task runs too, under the id 0. For a dry run, and for a cluster
     /// that cannot record jobs yet.
     #[must_use]

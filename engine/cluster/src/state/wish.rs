@@ -74,7 +74,7 @@ impl ClusterState {
     }
 
     /// True if a volume is to keep its number of copies, although a job removes one of its nodes. Otherwise the
-    /// operator has named that node for the volume, and gives its copy up.
+    /// operator gives its copy up: the wish names that node, or has [a replica that was added](Wish::added) for it.
     #[must_use]
     pub fn keeps_copies_without(&self, volume: &VolumeRecord, removal: &Removal) -> bool {
         volume.wish.as_ref().filter(|wish| wish.added == 0).is_some_and(|wish| {
