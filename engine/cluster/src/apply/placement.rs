@@ -1,5 +1,7 @@
 //! The commands about zones and placement.
 
+use std::collections::BTreeSet;
+
 use blkrepl_core::types::LogIndex;
 
 use super::clients::find;
@@ -39,7 +41,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
                 state.volumes.get(&volume).ok_or_else(|| Refused::NoSuchVolume(volume.to_string()))?;
             let old = state.wish(record).into_owned();
             let has = state.wish_of_layout(record).copies;
-            let wish = Wish { copies, added: 0, ..old.clone() };
+            let wish = Wish { copies, pool: old.pool, nodes: BTreeSet::new(), added: 0 };
             wish.check()?;
             if copies < has && copies != old.copies {
                 return Err(Refused::WrongState(format!(

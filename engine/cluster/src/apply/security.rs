@@ -113,7 +113,7 @@ fn change_clients(
         }
         SecurityOp::LowerRole(name, role) => {
             let client = all.get_mut(&name).ok_or_else(|| unknown(&name))?;
-            if !client.role.is_some_and(|old| old.includes(role)) {
+            if !client.role.is_some_and(|old| old.may_become(role)) {
                 return Err(Refused::WrongState(format!(
                     "{name} would get further rights; `blkrepl client add {name} --replace --role ROLE` gives those"
                 )));

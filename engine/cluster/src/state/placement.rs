@@ -38,7 +38,8 @@ pub enum PlacementOp {
     },
     /// Sets the wish of a volume.
     Wish(VolumeId, Wish),
-    /// Changes the number of copies in that wish. It removes no replica, so it cannot go below their number.
+    /// Changes the number of copies in that wish, and leaves their nodes to the cluster. It removes no replica, so it
+    /// cannot go below their number.
     Copies(VolumeId, usize),
 }
 

@@ -115,6 +115,13 @@ impl ClientRole {
     pub fn includes(self, other: Self) -> bool {
         self == other || self == Self::Operator || (self, other) == (Self::Provisioner, Self::Host)
     }
+
+    /// True if a file may give a client with this role the `other` one. A provisioner that becomes a viewer sees more
+    /// than before, but would otherwise keep the right to delete volumes.
+    #[must_use]
+    pub fn may_become(self, other: Self) -> bool {
+        self.includes(other) || (self, other) == (Self::Provisioner, Self::Viewer)
+    }
 }
 
 /// What a client may do with a volume.

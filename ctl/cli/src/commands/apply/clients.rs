@@ -92,7 +92,7 @@ fn change_role(
     let command = format!("`blkrepl client add {name} --replace --role ROLE`");
     let has_level = draft.present.status.feature_level >= u32::from(Level::JOBS);
     let note = match (old, new) {
-        (Some(old), Some(role)) if old.includes(role) && has_level => {
+        (Some(old), Some(role)) if old.may_become(role) && has_level => {
             draft.step(Step::Change(ClientSet { client: name.into(), role }.into()));
             return new;
         }

@@ -377,6 +377,17 @@ fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
 }
 
 #[test]
+fn copies_in_place_of_replicas_leave_the_nodes_to_the_cluster() {
+    let mut present = cluster("[volume.v]\nsize = '1MiB'\nreplicas = ['n1', 'n2']");
+    present.status.volumes[0].name = "v".into();
+    for (named, expected) in [(json!(["n1", "n2"]), "volume_copies v"), (json!(["n1"]), ""), (json!([]), "")]
+    {
+        present.status.volumes[0].wish = serde_json::from_value(json!({"copies": 2, "nodes": named})).ok();
+        assert_eq!(steps(&present, "[volume.v]\nsize = '1MiB'\ncopies = 2", false), expected);
+    }
+}
+
+#[test]
 fn a_file_takes_rights_away_but_gives_none() {
     let mut present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
     let file = "[client.alice]\nrole = 'viewer'\n[client.bob]\nrole = 'operator'";
@@ -386,6 +397,8 @@ fn a_file_takes_rights_away_but_gives_none() {
     for role in ["viewer", "provisioner", "operator"] {
         assert_eq!(steps(&host, &format!("[client.web]\nrole = '{role}'"), false), "");
     }
+    let provisioner = cluster("[client.k8s]\nrole = 'provisioner'");
+    assert_eq!(steps(&provisioner, "[client.k8s]\nrole = 'viewer'", false), "client_set k8s");
     present.status.feature_level = u32::from(Level::JOBS) - 1;
     let notes = plan(&present, file, false).unwrap().report.notes;
     let warned = Vec::from_iter(notes.iter().filter(|note| note.contains("keeps more rights")));

@@ -237,7 +237,8 @@ fn move_replicas(
     if !draft.options.deletes {
         draft.plan.report.kept.extend(removed.drain(..).map(|node| format!("replica of {name} on {node}")));
     }
-    if let Some(wanted) = new.copies.filter(|wanted| usize::from(*wanted) != copies) {
+    let names_all = wish.is_some_and(|wish| wish.names(&wish.nodes));
+    if let Some(wanted) = new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all) {
         change_copies(draft, name, wanted, old.replicas.len());
     }
     let mut after = BTreeMap::new();
@@ -282,7 +283,11 @@ fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, has: usize) {
     } else if usize::from(copies) < has {
         "`copies` removes no replica"
     } else {
-        draft.plan.report.remark("volume", name, format!("keeps {} from now on", copies_text(copies.into())));
+        draft.plan.report.remark(
+            "volume",
+            name,
+            format!("keeps {} from now on, on nodes that the cluster chooses", copies_text(copies.into())),
+        );
         return draft.step(Step::Change(VolumeCopies { volume: name.into(), copies, dry_run: false }.into()));
     };
     draft

@@ -32,7 +32,7 @@ use crate::run::{ConfirmArgs, Invocation};
 pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
     request: request::VolumeSet,
-    /// The number of replicas that the volume is to have. The cluster chooses the nodes of those that it lacks. To
+    /// The number of replicas that the volume is to have. The cluster chooses their nodes from then on. To
     /// remove one, use `volume remove-replica`.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=8))]
     copies: Option<u8>,
