@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use blkrepl_cluster::Level;
+use blkrepl_cluster::{Level, older};
 
 use crate::client::{self, ANSWER_TIMEOUT};
 use crate::services::ServiceAction;
@@ -34,7 +34,12 @@ impl Admin {
     pub fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
         let request = request.clone().into();
         self.check_kept(&request)?;
-        Ok(client::ask_as(&self.socket, &request, ANSWER_TIMEOUT)?)
+        client::ask_as(&self.socket, &request, ANSWER_TIMEOUT).map_err(|why| match Refusal::from(why) {
+            why if older::knows_no_such_request(&why.text) => why.reworded(|_| {
+                "the asked node runs an earlier release, which lacks this command; upgrade that node".into()
+            }),
+            why => why,
+        })
     }
 
     /// Fails if a node of an earlier release would accept the request, but not keep all of it. Such a node refuses the

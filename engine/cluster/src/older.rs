@@ -29,6 +29,12 @@ pub fn knows_no_dry_run(refusal: &str) -> bool {
     refusal.contains("`dry_run`")
 }
 
+/// True if a node has refused a request with this text, because its release does not know that request.
+#[must_use]
+pub fn knows_no_such_request(refusal: &str) -> bool {
+    refusal.contains("unknown variant")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
