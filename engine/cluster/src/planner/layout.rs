@@ -40,7 +40,7 @@ pub(super) struct Homeless {
 }
 
 /// Where the replicas lie, after the replacements that are under way and the moves that are planned so far.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Layout<'a> {
     pub(super) state: &'a ClusterState,
     facts: &'a Facts,
@@ -173,7 +173,10 @@ impl<'a> Layout<'a> {
             let here = replicas.iter().filter(|(node, pool)| goes(**node, pool.as_deref()));
             leaving.extend(here.map(|(node, pool)| (&state.volumes[id], *node, pool.clone())));
         }
-        leaving.sort_by_key(|(volume, ..)| Reverse(whole_size(volume)));
+        // The node that a volume leaves last cannot get it back in another pool, so its zone needs another node.
+        let mates = |node: NodeId| state.zone_mates(node, self.sizes.keys().map(|(other, _)| *other));
+        let mates = BTreeMap::from_iter(state.nodes.keys().map(|node| (*node, mates(*node))));
+        leaving.sort_by_key(|(volume, node, _)| (Reverse(whole_size(volume)), volume.id, mates.get(node)));
         let mut homeless = Vec::new();
         for (volume, from, own) in leaving {
             let pool = into.map(String::from).or(own);
@@ -185,9 +188,17 @@ impl<'a> Layout<'a> {
         homeless
     }
 
-    /// Spreads the replicas of each volume over the zones, and evens out the pools of each name. One move can make room
-    /// for another, so both are repeated until nothing moves.
+    /// Spreads the replicas of each volume over the zones, and evens out the pools of each name.
     pub(super) fn even_out(&mut self) {
+        let mut draft = self.clone();
+        draft.improve();
+        for Move { volume, from, to, .. } in without_detours(draft.moves) {
+            self.plan(&self.state.volumes[&volume], from, to);
+        }
+    }
+
+    /// One move can make room for another, so spreading and evening out are repeated until nothing moves.
+    fn improve(&mut self) {
         let state = self.state;
         let mut fixed = state.volumes_of_services();
         fixed.extend(&self.spared);
@@ -309,6 +320,27 @@ impl<'a> Layout<'a> {
         };
         pools.into_iter().filter_map(extremes).collect()
     }
+}
+
+/// Lets a replica that would move twice go to its last place at once. It still moves twice if a move in between has
+/// left that node, because the replica may need the room.
+fn without_detours(moves: Vec<Move>) -> Vec<Move> {
+    let mut direct = Vec::<Move>::new();
+    // The positions of the move that has brought each replica, and of the last move away from each node.
+    let mut arrivals = BTreeMap::new();
+    let mut departures = BTreeMap::new();
+    for one in moves {
+        let earlier = arrivals.remove(&(one.volume, one.from));
+        let at = earlier.filter(|at| departures.get(&one.to.0) < Some(at)).unwrap_or(direct.len());
+        arrivals.insert((one.volume, one.to.0), at);
+        if let Some(first) = direct.get_mut(at) {
+            first.to = one.to;
+        } else {
+            departures.insert(one.from, at);
+            direct.push(one);
+        }
+    }
+    direct
 }
 
 /// True if a replica lies on a file or disk that an operator has provided. It moves only when its node is emptied.

@@ -227,11 +227,9 @@ impl<'a> Round<'a> {
             };
             let size = Size { data: one.size.data, ..Size::of(volume, &Facts::default()) };
             if ledger.check(node, pool, size, Origin::Cluster).is_err() {
-                // A move that is under way may free the room.
-                if is_busy {
-                    waiting.insert(volume.id);
-                    later.push_back(one);
-                }
+                // Another move may free the room.
+                waiting.insert(volume.id);
+                later.push_back(one);
                 continue;
             }
             ledger.book(node, pool, size);
@@ -243,6 +241,9 @@ impl<'a> Round<'a> {
             self.stands.insert(volume.id, stand.clone());
             stands.push((volume, stand));
             slots -= 1;
+        }
+        if are_all_held(stands) {
+            later.retain(|one| !waiting.contains(&one.volume));
         }
         later.append(&mut plan.moves);
         plan.moves = later;

@@ -33,8 +33,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
 /// Finds the volumes that differ from their wishes in a way that the cluster mends by itself.
 pub(super) struct Inspector<'a> {
     state: &'a ClusterState,
-    /// The data nodes in each zone that may get replicas. Empty while a data node has no zone, because an operator may
-    /// be in the middle of naming them.
+    /// The data nodes in each zone that may get replicas. Empty if there is only one zone, and while a data node has
+    /// no zone, because an operator may be in the middle of naming them.
     zones: BTreeMap<&'a str, usize>,
 }
 
@@ -42,7 +42,8 @@ impl<'a> Inspector<'a> {
     pub(super) fn new(state: &'a ClusterState) -> Self {
         let data = || state.nodes.values().filter(|node| node.kind == NodeKind::Data).map(|node| node.id);
         let mut zones = BTreeMap::new();
-        if data().all(|node| state.zones.contains_key(&node)) {
+        let has_several = BTreeSet::from_iter(data().map(|node| state.zone_of(node))).len() > 1;
+        if has_several && data().all(|node| state.zones.contains_key(&node)) {
             for node in data().filter(|node| state.does_full_part(*node)) {
                 *zones.entry(state.zone_of(node)).or_default() += 1;
             }
@@ -71,7 +72,7 @@ impl<'a> Inspector<'a> {
     fn crowded<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
         let state = self.state;
         volume.nodes().filter(move |&node| {
-            if self.zones.len() < 2 || volume.wish.as_ref().is_none_or(|wish| wish.nodes.contains(&node)) {
+            if self.zones.is_empty() || volume.wish.as_ref().is_none_or(|wish| wish.nodes.contains(&node)) {
                 return false;
             }
             let mates = state.zone_mates(node, volume.nodes()) - 1;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_cluster::VolumeRecord;
-use blkrepl_cluster::jobs::Task;
+use blkrepl_cluster::jobs::{Awaited, Task};
 use blkrepl_cluster::planner::{Outlook, Place, Purpose, Wait};
 use blkrepl_core::types::{NodeId, VolumeId};
 
@@ -127,7 +127,11 @@ impl World {
         for job in self.state.jobs.running() {
             // A job may just have begun another try on a disk that is bad.
             let retries = self.disks.values().any(|disk| disk.health != Health::Good || disk.may_fill);
-            let warns = job.progress.obstacle.is_some() || job.progress.is_stalled;
+            // Health warns of a clone that no node serves.
+            let is_unserved = |id| self.state.volumes.get(&id).is_some_and(|volume| !self.is_served(volume));
+            let warns = job.progress.obstacle.is_some()
+                || job.progress.is_stalled
+                || matches!(job.progress.awaited, Some(Awaited::Clone(id)) if is_unserved(id));
             self.demand(
                 warns || retries && !job.progress.text.is_empty(),
                 "L6",
@@ -198,7 +202,7 @@ impl World {
         let Some(end) = self.at_end_of_job.take() else {
             return self.demand(false, "L7", format_args!("{task:?} does not end"));
         };
-        self.state = end;
+        let present = std::mem::replace(&mut self.state, end);
         let mut planned = Vec::from_iter(told.moves.iter().map(|one| (one.volume, one.from, one.to.clone())));
         planned.sort();
         self.moves.sort();
@@ -216,6 +220,7 @@ impl World {
             )?;
         }
         let after = self.foresee(task).map(|outlook| (outlook.is_empty(), outlook.warnings));
+        self.state = present;
         let is_same = after == Some((true, told.warnings.clone()));
         self.demand(
             is_same,

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::planner::{Place, Planner};
 use blkrepl_cluster::pools::PoolOp;
+use blkrepl_cluster::{ClusterOp, VolumeRecord};
 use blkrepl_core::types::{NodeId, ProposalKind, VolumeId};
 
 use super::world::{Checked, Health, Lag, World};
@@ -34,7 +34,9 @@ impl World {
             }
             self.resync(id, &mut sending);
         }
+        self.go_on_filling()?;
         self.lead()?;
+        self.check_clones()?;
         self.is_busy |= self.state.applied != before;
         Ok(())
     }
@@ -98,7 +100,9 @@ impl World {
 
     /// A client writes new blocks. That fails only on a disk that somebody other than the planner has overbooked [L2].
     pub(super) fn write(&mut self) -> Checked {
-        let Some(volume) = self.any_volume().filter(|volume| self.is_served(volume)) else { return Ok(()) };
+        let is_open =
+            |world: &Self, volume: &VolumeRecord| world.is_served(volume) && volume.unfinished().is_none();
+        let Some(volume) = self.any_volume().filter(|volume| is_open(self, volume)) else { return Ok(()) };
         let bytes = (volume.geometry.size() - self.data[&volume.id]).min(self.rng.between(1, 4) * MIB);
         let places = volume.in_sync.iter().map(|member| self.place_of(&volume, member.node));
         if let Some(full) = Vec::from_iter(places).into_iter().find(|place| self.free(place) < bytes) {

@@ -1,10 +1,12 @@
 //! The simulator of the planner: the real `place`, `Planner::next` and cluster state, on a model of nodes and disks.
 //!
-//! A run has three parts. First, operators give commands while disks fill, hang and fail, and nodes and leaders go.
-//! Then the faults stop, and the cluster has to come to rest. At last, a job has to do what its dry run has told.
+//! A run has four parts. First, operators give commands while disks fill, hang and fail, and nodes and leaders go.
+//! Then the faults stop, and the cluster has to come to rest. Next, a job has to do what its dry run has told.
+//! At last, the first two parts are repeated with clones and imports among the commands.
 //! docs/internals/planner.md has the rules L1 to L7.
 
 mod checks;
+mod fills;
 mod machines;
 mod operator;
 mod runner;
@@ -33,26 +35,36 @@ pub fn run(seed: u64, trace: Option<&mut String>) -> Result<Counts, Violation> {
 
 fn live(world: &mut World) -> Checked {
     world.found()?;
+    struggle(world, (100, 500), None)?;
+    if let Some((task, outlook)) = world.dry_run() {
+        rest(world)?;
+        world.check_outlook(&task, &outlook)?;
+    }
+    world.is_calm = false;
+    struggle(world, (30, 100), Some(150))
+}
+
+/// Faults and commands for a number of ticks within these bounds, and then the rest. `fills` is the chance of a command
+/// that fills a volume.
+fn struggle(world: &mut World, ticks: (u64, u64), fills: Option<u64>) -> Checked {
     let faults = world.rng.pick(&[0, 10, 30, 60]);
     let commands = world.rng.pick(&[20, 60, 150]);
-    for _ in 0..world.rng.between(100, 500) {
+    for _ in 0..world.rng.between(ticks.0, ticks.1) {
         if world.rng.chance(faults) {
             world.strike();
         }
         if world.rng.chance(commands) {
             world.command()?;
         }
+        if fills.is_some_and(|fills| world.rng.chance(fills)) {
+            world.fill_command()?;
+        }
         world.write()?;
         world.tick()?;
     }
     world.calm_down();
     rest(world)?;
-    world.check_rest()?;
-    if let Some((task, outlook)) = world.dry_run() {
-        rest(world)?;
-        world.check_outlook(&task, &outlook)?;
-    }
-    Ok(())
+    world.check_rest()
 }
 
 /// Runs until the planner has nothing left to decide, or for [`REST_TIMEOUT`].
@@ -93,18 +105,30 @@ mod tests {
             "done: rebalance",
             "done: remove",
             "dry run",
+            "done: fill",
+            "filled",
+            "snapshot deleted",
         ];
         for what in kinds.iter().chain(&ends) {
             assert!(all.contains_key(what), "no seed has reached '{what}': {all:?}");
         }
     }
 
-    /// A stalled job without a warning, a barred node that had no fault, a replica that kept to a crowded zone, a
-    /// copy whose data counted twice, a rebalance that went back and forth between two waits, and a step that a new
-    /// limit had overtaken.
+    /// They have found:
+    /// - a stalled job without a warning;
+    /// - a barred node that had no fault;
+    /// - a replica that kept to a crowded zone;
+    /// - a copy whose data counted twice;
+    /// - a rebalance that went back and forth between two waits;
+    /// - a step that a new limit had overtaken;
+    /// - a move that was dropped, although a later one would have freed its room;
+    /// - a crowded zone whose nodes were all drained.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
-        for seed in [277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616] {
+        for seed in [
+            277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616, 9_702_194,
+            9_710_919,
+        ] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }
     }

@@ -14,7 +14,7 @@ use blkrepl_core::types::{
 };
 
 use super::machines::MIB;
-use super::world::{Checked, Disk, Health, World};
+use super::world::{Checked, Disk, Health, Violation, World};
 
 const POOLS: [&str; 2] = ["fast", "slow"];
 const NODES_MAX: usize = 8;
@@ -51,7 +51,7 @@ impl World {
         for _ in 0..self.rng.between(2, 5) {
             self.join(pools, zones);
         }
-        (0..self.rng.between(2, 12)).try_for_each(|_| self.create())
+        (0..self.rng.between(2, 12)).try_for_each(|_| self.create().map(drop))
     }
 
     fn join(&mut self, pools: usize, zones: u64) -> NodeId {
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// `volume create --copies`, perhaps with `--min-copies 1`. Some volumes name the nodes that were chosen.
-    fn create(&mut self) -> Checked {
+    pub(super) fn create(&mut self) -> Result<Option<VolumeId>, Violation> {
         let copies = self.rng.pick(&[1, 2, 2, 2, 3]);
         let size = self.rng.pick(&[4, 8, 20, 40]) * MIB;
         let pool = if self.rng.chance(700) { self.any_pool() } else { None };
@@ -104,7 +104,7 @@ impl World {
         places.iter().try_for_each(|place| self.check_open(place))?;
         let least = if self.rng.chance(500) { 1 } else { copies };
         if places.len() < least || self.state.volumes.len() >= VOLUMES_MAX {
-            return Ok(());
+            return Ok(None);
         }
         let id = VolumeId(self.state.applied.0.into());
         let name = format!("v{}", id.0);
@@ -134,14 +134,14 @@ impl World {
         ]));
         self.wanted.insert(id, copies);
         self.excuse_overbooked();
-        Ok(())
+        Ok(self.state.volumes.contains_key(&id).then_some(id))
     }
 
     /// Types one command. The cluster may refuse it.
     pub(super) fn command(&mut self) -> Checked {
         let node = self.any_node();
         match self.rng.below(20) {
-            0..=3 => return self.create(),
+            0..=3 => return self.create().map(drop),
             4..=8 => self.change_volume(node),
             9..=11 => drop(self.commit(ClusterOp::SetDuty { node, duty: None })),
             12 => {
@@ -258,7 +258,7 @@ impl World {
         self.begin(task).then_some(outlook)
     }
 
-    fn begin(&mut self, task: Task) -> bool {
+    pub(super) fn begin(&mut self, task: Task) -> bool {
         let order = Order { task, command: "a command".into(), by: "root".into(), time: self.now.as_secs() };
         self.commit(ClusterOp::Job(JobOp::Begin(Box::new(order))))
     }

@@ -92,6 +92,9 @@ impl World {
         self.due = decision.pause.map_or(Duration::MAX, |pause| self.now + pause);
         for report in &decision.reports {
             self.commit(ClusterOp::Job(report.clone()));
+            if let JobOp::End(id, _) = report {
+                self.check_snapshot_is_gone(*id)?;
+            }
             if let JobOp::End(id, End::Done) = report {
                 self.note_end(*id)?;
             }
@@ -144,6 +147,9 @@ impl World {
                 self.note_end(*job)?;
             }
             return Ok(result.map_err(failed));
+        }
+        if let Step::DeleteSnapshot(job, _) = step {
+            return self.delete_snapshot(*job).map(Ok);
         }
         let Some(volume) = step.volume().and_then(|id| self.state.volumes.get(&id)).cloned() else {
             return Ok(Ok(()));

@@ -10,6 +10,7 @@ use blkrepl_core::types::{
     Incarnation, LogIndex, Member, NodeId, Proposal, ProposalId, ProposalKind, VolumeId,
 };
 
+use super::fills::{Held, Importer};
 use crate::rng::Rng;
 
 /// How often each thing has happened.
@@ -84,6 +85,9 @@ pub(super) struct World {
     pub(super) moves: Vec<(VolumeId, NodeId, Place)>,
     /// The state when the first job since the last dry run has ended.
     pub(super) at_end_of_job: Option<ClusterState>,
+    /// The commands that work on imports.
+    pub(super) importers: Vec<Importer>,
+    pub(super) snapshots: Vec<Held>,
     /// No fault strikes, and no operator types.
     pub(super) is_calm: bool,
     /// The last tick has changed the state, or has copied data.
@@ -109,6 +113,8 @@ impl World {
             wanted: BTreeMap::new(),
             moves: Vec::new(),
             at_end_of_job: None,
+            importers: Vec::new(),
+            snapshots: Vec::new(),
             is_calm: false,
             is_busy: false,
             counts: Counts::new(),

@@ -49,6 +49,17 @@ fn a_second_zone_gets_one_copy_of_each_volume_and_nothing_is_copied_back() {
 }
 
 #[test]
+fn a_rebalance_copies_no_replica_twice() {
+    // Spreading takes the roomiest node, and evening out the one with the lowest share.
+    let mut b = Bench::new("aabb", (0..6).map(|_| (8, vec![0, 1])));
+    b.sizes = [((node(2), None), 4 << 40)].into();
+    let moves = b.foresee(&REBALANCE).moves;
+    let passes = |one: &Move| moves.iter().any(|it| (it.volume, it.from) == (one.volume, one.to.0));
+    assert!(!moves.iter().any(passes), "{moves:?}");
+    assert_eq!((b.carry_out(REBALANCE), counts(&b)[3].0), (6, 1));
+}
+
+#[test]
 fn a_larger_pool_gets_more_and_one_that_is_too_small_nothing() {
     let mut b = Bench::new("aaa", (0..30).map(|_| (8, vec![0])));
     b.sizes = [((node(1), None), 2 << 40), ((node(2), None), 7 * MIB)].into();
@@ -71,6 +82,31 @@ fn replicas_change_their_pool_by_way_of_a_spare_node() {
     let pools = Vec::from_iter(b.volume().nodes().map(|node| b.c.state.pool_of(b.volume(), node)));
     assert_eq!(pools, [Some("fast"); 2]);
     assert_eq!(b.c.state.wish(b.volume()).pool.as_deref(), Some("fast"));
+}
+
+#[test]
+fn replicas_that_change_their_pool_stay_in_two_zones() {
+    for zones in ["abaa", "abba"] {
+        let mut b = Bench::new(zones, [(8, vec![3])]);
+        b.add_pool("slow", &[0, 1]);
+        b.wish(2, Some("slow"));
+        b.run(10);
+        b.carry_out(Task::EmptyNode { node: node(3), into: Some("slow".into()) });
+        b.add_pool("fast", &[0, 1, 2]);
+        let task = Task::EmptyPool { pool: "slow".into(), nodes: BTreeSet::new(), into: Some("fast".into()) };
+        let outlook = b.foresee(&task);
+        assert_eq!((outlook.moves.len(), outlook.warnings), (2, Vec::new()), "{zones}");
+    }
+}
+
+#[test]
+fn a_number_of_copies_frees_the_nodes_that_were_named() {
+    let mut b = Bench::new("aab", [(8, vec![0, 1])]);
+    b.run(10);
+    assert_eq!(b.members(), [0, 1]);
+    b.c.must(ClusterOp::Placement(PlacementOp::Copies(V, 2)));
+    b.run(10);
+    assert_eq!(b.members(), [0, 2]);
 }
 
 #[test]
