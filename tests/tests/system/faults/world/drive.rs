@@ -26,8 +26,10 @@ impl Drive {
     pub(super) fn new(dir: &Path, name: &str, at: PathBuf, len: u64, seed: u64) -> Result<Self> {
         let device = Device::new(dir, name, len, seed)?;
         let path = device.path().display().to_string();
-        // The disk reads as zeroes.
-        let how = "-q -b 4096 -m 0 -N 512 -J size=4 -E nodiscard,assume_storage_prezeroed=1";
+        // The disk reads as zeroes. A power cut may tear the two sectors of the superblock, and ext4 would then refuse
+        // to mount because of its checksum.
+        let how =
+            "-q -b 4096 -m 0 -N 512 -J size=4 -O ^metadata_csum -E nodiscard,assume_storage_prezeroed=1";
         run_ok("mkfs.ext4", &Vec::from_iter(how.split(' ').chain([path.as_str()])), COMMAND_LIMIT)?;
         fs::create_dir_all(&at)?;
         let drive = Self { at, device };
