@@ -38,7 +38,9 @@ n1 pkill -CONT --full 'guest keep b$'
 soon n1 test -e /run/blkrepl/active/b/record.json
 soon n1 pgrep --parent "$watcher" --runstates S cat
 
+# Without a grant, only its attachment protects the holder. A device that was cut off for seconds has to attach again.
 n1 blkrepl volume grant b --off
+soon gives n1 shown b .attached
 fails 'volume grant b --to n1' activate n2 b --from n1
 n1 blkrepl volume grant b --to n1
 
