@@ -44,7 +44,7 @@ pub(crate) async fn let_holder_leave(cluster: &Cluster, volume: VolumeId) {
 }
 
 /// Fails if a client uses the volume, also for reading, or another user that `is_in_the_way`. `leave_timeout`: how long
-/// to wait for connected clients to leave.
+/// to wait for connected clients to leave. Also fails if the volume is renamed meanwhile.
 pub(crate) async fn check_unused(
     cluster: &Cluster,
     record: &VolumeRecord,
@@ -56,6 +56,10 @@ pub(crate) async fn check_unused(
     loop {
         let state = cluster.state();
         let Some(now) = state.volumes.get(&record.id) else { return Ok(()) };
+        // The operator may have interrupted this command, and gone on with others.
+        if now.name != record.name {
+            return Err(Refused::Overtaken(format!("volume {} was renamed", record.name)).into());
+        }
         state.check_users(now, |user| !user.is_client() && is_in_the_way(user))?;
         let mut connected = Vec::new();
         if let Some(primary) = now.primary {
