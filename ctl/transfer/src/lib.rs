@@ -5,6 +5,7 @@
 //! writer       writes such runs to a volume
 //! comparer     finds the blocks in which a volume differs from such runs
 //! new_volume   creates and fills a volume, which admits other clients only when it is whole
+//! room         claims room for such a volume while its data comes
 //! link         the connection to the primary, which these share
 //! route        opens such a connection, also for a user who may not read the node's key
 //! progress     tells how far a transfer is
@@ -18,6 +19,7 @@ mod link;
 mod new_volume;
 mod progress;
 mod reader;
+mod room;
 mod route;
 mod writer;
 
@@ -34,6 +36,7 @@ pub use self::comparer::{Comparer, is_blank};
 pub use self::new_volume::{NewVolume, create_volume, done_with, outwait_writer};
 pub use self::progress::Progress;
 pub use self::reader::PointReader;
+pub use self::room::GrowingClaim;
 pub use self::writer::VolumeWriter;
 
 /// How long to wait for a client to leave. An attachment stays on record for 4 s, and for 9 s if its client was killed.

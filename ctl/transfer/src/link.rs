@@ -102,7 +102,10 @@ impl<'a> Link<'a> {
                 Err(error) => error,
             };
             go_on(self.interrupt)?;
-            let status = self.admin.partial_status(&[&self.volume]).ok();
+            let status = match self.admin.partial_status(&[&self.volume]) {
+                Err(why) if why.kind == RefusalKind::Denied => return Err(why.into()),
+                status => status.ok(),
+            };
             status.iter().try_for_each(|status| self.learn(status))?;
             let is_barred = status.is_some_and(|status| self.is_barred(&status, &error));
             barred = is_barred.then(|| barred.unwrap_or_else(Instant::now));

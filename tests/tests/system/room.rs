@@ -83,7 +83,12 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         must(fleet, &format!("{restore} n1"))?;
         ensure!(ask(fleet, "volume show copy")?.code() == 1, "a dry run has made the volume");
 
-        // There is room for two of them.
+        let stream = fleet.home("big.stream").display().to_string();
+        must(fleet, &format!("snapshot send big@mon --to {stream}"))?;
+        let received = ask(fleet, &format!("snapshot receive copy --from {stream} --replicas n1,n2"))?;
+        refused(&received, &["to n2", "stay free for the volumes there", "was not created"])?;
+
+        // There is room for two of them, because the claim of a deleted volume has ended.
         let volumes = ["a", "b", "c", "d", "e"];
         volumes.iter().try_for_each(|volume| create_full(fleet, volume, 14))?;
         wait_measured(fleet, "e")?;

@@ -20,8 +20,11 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     if record.id.to_string() != id {
         return Err(RefusalKind::NotFound.with(format!("volume {name} was deleted or renamed meanwhile")));
     }
+    // A command that cannot know how much data will come repeats its fill, in order to claim more room.
+    let only_claims = fill_bytes.is_some() && unfinished.is_some() && record.unfinished() == fill.as_ref();
     // No client may write beside a fill, and no second command of a fill after its end.
-    if record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished) {
+    if !only_claims && (record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished))
+    {
         check_unused(&ops.cluster, record, |_| false, CLOSING_TIMEOUT).await?;
     }
     if let Some(bytes) = fill_bytes {
@@ -29,6 +32,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     }
     let text =
         fill.as_ref().map_or_else(|| "is not being filled".into(), |fill| format!("is for {}", fill.what));
-    ops.cluster.submit(ClusterOp::SetFill { volume: record.id, unfinished, fill }).await?;
+    if !only_claims {
+        ops.cluster.submit(ClusterOp::SetFill { volume: record.id, unfinished, fill }).await?;
+    }
     Ok(done(&ops.cluster, record.id, format!("volume {name} {text}")))
 }

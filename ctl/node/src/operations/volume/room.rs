@@ -2,6 +2,7 @@
 //! Each node keeps the claims on its own disks, so commands on several nodes cannot count on the same room.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,9 +16,11 @@ use blkrepl_core::types::NodeId;
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 use blkrepl_host::sync::lock;
+use blkrepl_host::task;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
+use tokio::time::timeout;
 
 use crate::operations::Operations;
 
@@ -29,6 +32,8 @@ struct Claim {
     size: u64,
     bytes: u64,
     since: Instant,
+    /// The cluster state has had the volume. If it lacks the volume now, the volume was deleted.
+    has_appeared: bool,
 }
 
 /// The claims on this node's disks, by the name of the volume. They end with the process.
@@ -118,7 +123,7 @@ pub(super) async fn release(cluster: &Arc<Cluster>, nodes: &[NodeId], volume: &s
     let _lapse_by_themselves = cluster.call_all(asked, CALL_TIMEOUT).await;
 }
 
-/// As [`claim`], for each replica of an existing volume that lies in a pool.
+/// As [`claim`], for each replica of an existing volume.
 pub(super) async fn claim_for(
     cluster: &Cluster,
     volume: &VolumeRecord,
@@ -126,10 +131,17 @@ pub(super) async fn claim_for(
     bytes: u64,
 ) -> Result<(), Refusal> {
     let state = cluster.state();
-    for (node, location) in
-        state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.locations)
-    {
-        claim(cluster, *node, &volume.name, Some(location), size, bytes).await?;
+    for replica in &volume.replicas {
+        let node = replica.node;
+        // Its node may hang, and a fill claims many times.
+        if bytes > 0 && replica.last_member.is_some() && volume.member(node).is_none() {
+            continue;
+        }
+        let location = state.pools.location(volume.id, node);
+        // An earlier release would measure its directory, even if node.toml puts the replica elsewhere.
+        if location.is_some() || state.level >= Level::JOBS {
+            claim(cluster, node, &volume.name, location, size, bytes).await?;
+        }
     }
     Ok(())
 }
@@ -153,10 +165,16 @@ impl Handler<calls::ClaimRoom> for Operations {
             return Ok(());
         };
         let here = |name: &str| state.volume_by_name(name).and_then(|v| Some((v, v.replica(me)?)));
-        let taken = |name: &str| {
+        let place = |name: &str| {
             let id = here(name)?.0.id;
-            capacity.places.iter().find(|(of, _)| *of == id)?.1.taken_bytes
+            capacity.places.iter().find(|(of, _)| *of == id).map(|(_, place)| place)
         };
+        if pool.is_none()
+            && place(&volume).is_some_and(|it| !Path::new(&it.path).starts_with(&self.config.dir))
+        {
+            return Ok(());
+        }
+        let taken = |name: &str| place(name)?.taken_bytes;
         let mut claims = lock(&self.reservations.claims.0);
         let now = self.state();
         // The part of a claimed size that the cluster state does not show yet.
@@ -170,7 +188,7 @@ impl Handler<calls::ClaimRoom> for Operations {
             Some((record, replica)) => {
                 replica.last_member.is_none() || record.unfinished().is_some() || unbooked(name, claim) > 0
             }
-            None => claim.since.elapsed() < PENDING_TIMEOUT,
+            None => !claim.has_appeared && claim.since.elapsed() < PENDING_TIMEOUT,
         });
         let to_come = |name: &str, bytes: u64| bytes.saturating_sub(taken(name).unwrap_or(0));
         let others = claims.iter().filter(|(_, claim)| claim.pool == pool);
@@ -185,7 +203,8 @@ impl Handler<calls::ClaimRoom> for Operations {
             check_booking(&now, me, (name, room.size_bytes), &volume, more)?;
         }
         // A volume group gives a replica all its room at once.
-        if to_come(&volume, wanted) > left && storage.kind != StorageKind::Lvm {
+        let lacks_room = to_come(&volume, wanted) > left || wanted > 0 && left == 0;
+        if lacks_room && storage.kind != StorageKind::Lvm {
             return Err(RefusalKind::NoRoom.with(format!(
                 "volume {volume} brings {} to {}, where {} has room for {}: {} are free, {} are claimed by other \
                  copies, and {} stay free for the volumes there. Free some room, or choose another pool or node",
@@ -198,7 +217,22 @@ impl Handler<calls::ClaimRoom> for Operations {
                 bytes(spare)
             )));
         }
-        claims.insert(volume, Claim { pool, size, bytes: wanted, since: Instant::now() });
+        let since = Instant::now();
+        claims.insert(volume.clone(), Claim { pool, size, bytes: wanted, since, has_appeared: false });
+        task::spawn(note_appearance(Arc::clone(self), volume, since));
         Ok(())
+    }
+}
+
+/// Marks the claim that was made at `since`, as soon as the cluster state has its replica.
+async fn note_appearance(ops: Arc<Operations>, volume: String, since: Instant) {
+    let mut states = ops.cluster.control.cluster_state();
+    let is_here = |state: &Arc<ClusterState>| {
+        state.volume_by_name(&volume).is_some_and(|it| it.replica(ops.config.id).is_some())
+    };
+    if matches!(timeout(PENDING_TIMEOUT, states.wait_for(is_here)).await, Ok(Ok(_)))
+        && let Some(claim) = lock(&ops.reservations.claims.0).get_mut(&volume)
+    {
+        claim.has_appeared |= claim.since == since;
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> R
             invocation.finish(&resize.into(), ANSWER_TIMEOUT, Some(volume))?;
             writer.follow_resize();
         }
-        input.write_to(&mut writer, volume)?;
+        input.write_to(&mut writer, volume, None)?;
         // The attachment keeps other hosts out, but not another program on this one.
         if !is_unchanged(target, &base, &mark, &covered)? {
             return Err(RefusalKind::InUse

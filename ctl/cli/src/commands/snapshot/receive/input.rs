@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use blkrepl_api::Refusal;
 use blkrepl_host::console;
 use blkrepl_stream::{HEADER_LEN, Header, Item, Parser, Run};
-use blkrepl_transfer::{Progress, VolumeWriter, go_on};
+use blkrepl_transfer::{GrowingClaim, Progress, VolumeWriter, go_on};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
@@ -104,12 +104,18 @@ impl<'a> Input<'a> {
     }
 
     /// Writes all runs durably.
-    pub(super) fn write_to(&mut self, writer: &mut VolumeWriter<'_>, volume: &str) -> Result<()> {
+    pub(super) fn write_to(
+        &mut self,
+        writer: &mut VolumeWriter<'_>,
+        volume: &str,
+        mut claim: Option<GrowingClaim<'_>>,
+    ) -> Result<()> {
         let mut progress = Progress::new(format!("receiving {volume}"), self.size);
         self.job.follow(&progress);
         while let Some(run) = self.next_run()? {
             progress.count(&run);
             self.job.follow(&progress);
+            claim.iter_mut().try_for_each(|claim| claim.cover(&run))?;
             writer.write(run)?;
         }
         writer.flush()?;

@@ -21,7 +21,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::Header;
-use blkrepl_transfer::{NewVolume, done_with, points_of, retold, stream_id};
+use blkrepl_transfer::{GrowingClaim, NewVolume, VolumeWriter, done_with, points_of, retold, stream_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
@@ -125,7 +125,11 @@ impl SnapshotReceiveArgs {
             target.has_already()?.iter().try_for_each(|name| target.delete(name))?;
             target.make_snapshot()
         };
-        let mut done = new.fill(|writer| input.write_to(writer, volume), complete)?;
+        let content = |writer: &mut VolumeWriter<'_>| {
+            let claim = (!self.placement.no_room_check).then(|| GrowingClaim::of(invocation, volume));
+            input.write_to(writer, volume, claim.transpose()?)
+        };
+        let mut done = new.fill(content, complete)?;
         done.text += &format!("\nsnapshot {volume}@{} is received", header.name);
         Ok(done)
     }
