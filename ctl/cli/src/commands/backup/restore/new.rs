@@ -9,7 +9,7 @@ use blkrepl_transfer::{Comparer, NewVolume, VolumeWriter, is_blank, points_of};
 
 use super::super::description;
 use super::{Part, Restore, advised, counter};
-use crate::commands::cluster_file::Setup;
+use crate::commands::cluster_file::{Setup, Volume};
 
 impl Restore<'_> {
     /// Returns the lines to print, and the services that are starting.
@@ -92,10 +92,11 @@ impl Restore<'_> {
             let mut wanted =
                 self.args.placement.request_with_data(name, image.size, || Ok(part.reader.data_bytes()))?;
             self.inherit(&mut wanted, setup.volumes.get(&image.volume), status);
+            let placement = placement_words(&wanted, setup.volumes.get(&image.volume));
             let (source, what) = self.source(image);
             let new = NewVolume::plan(self.invocation, wanted, source, what, self.interrupt)?;
             let kept = if new.finished().is_some() { ", which exists already" } else { "" };
-            lines.push(format!("{} as {name}{kept}, {}", image.volume, bytes(image.size)));
+            lines.push(format!("{} as {name}{kept}, {}{placement}", image.volume, bytes(image.size)));
             planned.extend(kept.is_empty().then_some((new, part)));
         }
         if self.args.confirm.is_dry_run() {
@@ -131,4 +132,19 @@ impl Restore<'_> {
         };
         volume.fill(content, || Ok(())).map(drop)
     }
+}
+
+/// Tells if a new volume may begin with too few copies, or in another pool than the `old` one.
+fn placement_words(wanted: &request::VolumeCreate, old: Option<&Volume>) -> String {
+    let mut text = String::new();
+    if let (Some(copies), Some(least)) = (wanted.copies, wanted.min_copies) {
+        text += &format!(
+            ", with at least {least} of its {copies} copies; the cluster adds the others when it can"
+        );
+    }
+    if let (None, Some(pool), Some(_)) = (&wanted.pool, old.and_then(|old| old.pool.as_ref()), wanted.copies)
+    {
+        text += &format!(", not bound to its former pool {pool}");
+    }
+    text
 }

@@ -5,7 +5,7 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::services::ServiceAction;
-use blkrepl_api::{NodeKind, OptionsView, StatusView, labels, request};
+use blkrepl_api::{NodeKind, NodeView, OptionsView, StatusView, labels, request};
 use blkrepl_cluster::Level;
 use blkrepl_transfer::retold;
 use toml::Value;
@@ -43,15 +43,7 @@ impl Restore<'_> {
         old.labels
             .iter()
             .for_each(|(key, value)| _ = spec.labels.entry(key.clone()).or_insert(Some(value.clone())));
-        let nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.kind == NodeKind::Data));
-        let has_pool = nodes.iter().all(|node| node.storage.iter().any(|storage| storage.pool == old.pool));
-        if has_pool && wanted.pool.is_none() {
-            wanted.pool.clone_from(&old.pool);
-        }
-        let copies = old.copies.map_or(old.replicas.len(), usize::from);
-        if wanted.replicas.is_empty() && wanted.disks.is_empty() && (1..nodes.len()).contains(&copies) {
-            wanted.copies = wanted.copies.or(u8::try_from(copies).ok());
-        }
+        inherit_wish(wanted, old, status);
     }
 
     /// Creates the services and schedules that the cluster lacks. Adds the services that start to `starting`.
@@ -154,6 +146,37 @@ impl Restore<'_> {
     }
 }
 
+/// Gives a restored volume its `old` pool and number of copies. The copies that no node can take now follow later.
+fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
+    let mut nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.kind == NodeKind::Data));
+    let all = nodes.len();
+    let is_placed = !wanted.replicas.is_empty() || !wanted.disks.is_empty();
+    nodes.retain(|node| wanted.replicas.is_empty() || wanted.replicas.contains(&node.name));
+    let old_copies = old.copies.map_or(old.replicas.len(), usize::from);
+    let copies = wanted.copies.map_or(old_copies, usize::from);
+    let has_pool = |node: &NodeView, pool: &Option<String>| node.storage.iter().any(|it| it.pool == *pool);
+    // A silent node does not tell its pools.
+    let with_pool = nodes.iter().filter(|node| !node.reachable || has_pool(node, &old.pool)).count();
+    let needed = if is_placed { nodes.len() } else { copies.clamp(1, all.max(1)) };
+    if wanted.pool.is_none() && with_pool >= needed && nodes.iter().any(|node| has_pool(node, &old.pool)) {
+        wanted.pool.clone_from(&old.pool);
+    }
+    if is_placed || wanted.copies.is_some() || copies == 0 {
+        return;
+    }
+    nodes.retain(|node| {
+        node.reachable && node.duty.is_none() && (wanted.pool.is_none() || has_pool(node, &wanted.pool))
+    });
+    let has_wishes = status.feature_level >= Level::JOBS.into();
+    // Otherwise the volume gets a replica on each data node, and its wish names them.
+    if copies < all || has_wishes && (old.copies.is_some() || nodes.len() < copies) {
+        wanted.copies = u8::try_from(copies).ok();
+        if has_wishes && nodes.len() < copies {
+            wanted.min_copies = wanted.min_copies.or(u8::try_from(nodes.len().max(1)).ok());
+        }
+    }
+}
+
 /// The command that makes a plan.
 fn command(name: &str, plan: &PlanSpec) -> String {
     let flags = plan_keys(plan).into_iter().filter_map(|(key, value)| {
@@ -166,4 +189,40 @@ fn command(name: &str, plan: &PlanSpec) -> String {
         Some(format!(" --{}{value}", key.replace('_', "-")))
     });
     format!("blkrepl backup plan {name}{} --replaced", String::from_iter(flags))
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::fixture;
+    use blkrepl_cluster::Duty;
+    use serde_json::json;
+
+    use super::*;
+    use crate::commands::cluster_file::tests::setup;
+
+    #[test]
+    fn a_restored_volume_keeps_its_pool_and_its_copies_even_if_it_begins_with_fewer() {
+        // The data nodes n1 and n2, of which only n1 has the pool.
+        let mut status = fixture::cluster(0);
+        status.feature_level = Level::NEWEST.into();
+        let storage = json!({"pool": "fast", "kind": "dir", "path": "/fast", "room": null, "error": null});
+        status.nodes[0].storage.push(serde_json::from_value(storage).unwrap());
+        let inherited = |status: &StatusView, keys: &str| {
+            let mut wanted = request::VolumeCreate::default();
+            inherit_wish(
+                &mut wanted,
+                &setup(&format!("[volume.v]\nsize = '1MiB'\n{keys}")).volumes["v"],
+                status,
+            );
+            (wanted.copies, wanted.min_copies, wanted.pool.is_some())
+        };
+        assert_eq!(inherited(&status, "copies = 1\npool = 'fast'"), (Some(1), None, true));
+        assert_eq!(inherited(&status, "copies = 2\npool = 'fast'"), (Some(2), None, false));
+        assert_eq!(inherited(&status, "copies = 3"), (Some(3), Some(2), false));
+        assert_eq!(inherited(&status, "replicas = ['a', 'b']"), (None, None, false));
+        status.nodes[1].duty = Some(Duty::Drained);
+        assert_eq!(inherited(&status, "replicas = ['a', 'b']"), (Some(2), Some(1), false));
+        status.feature_level -= 1;
+        assert_eq!(inherited(&status, "copies = 3"), (None, None, false));
+    }
 }
