@@ -328,6 +328,19 @@ fn a_viewer_that_may_not_read_does_not_wait_for_another_primary() {
 }
 
 #[test]
+fn a_remote_operator_removes_the_node_that_its_folder_names_first() {
+    with_fleet("remote_remove", |fleet| {
+        fleet.found_empty(&["n1", "n2", "n3"])?;
+        wait_for("the feature level", SYNC_LIMIT, || add(fleet, "operator", "operator"))?;
+        let status: Value = serde_json::from_str(&typed(fleet, "operator", "status --json")?.ok()?.stdout)?;
+        let first = status["asked"].as_str().context("no node was asked")?;
+        let said = typed(fleet, "operator", &format!("node remove {first}"))?.ok()?.stdout;
+        ensure!(said.contains(&format!("{first} is no longer part of the cluster")), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_remote_apply_is_denied_at_once_or_may_even_lower_its_own_role() {
     with_fleet("remote_apply", |fleet| {
         set_up(fleet, &["n1"])?;

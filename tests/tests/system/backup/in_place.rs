@@ -1,7 +1,9 @@
 //! `restore --in-place`.
 
 use blkrepl_tests::proc::refused;
+use blkrepl_tests::status;
 use rustix::process::Signal;
+use serde_json::json;
 
 use super::*;
 
@@ -151,6 +153,17 @@ fn a_restore_outlives_its_terminal_and_its_job_starts_the_service_of_a_killed_on
         cluster.must("service stop shop")?;
         held.release()?;
         last_is(cluster, "done", true)?;
+
+        // A cancelled command deletes its new volumes, but not one that a later command fills.
+        let mut held =
+            Held::before_copying(command(cluster, "n2", dir, "restore --from DIR --as new,log"), top)?;
+        held.process.signal(Signal::STOP)?;
+        let later = json!({"op": "job_begin", "command": "restore", "fills": ["new"]});
+        status::ask::<Value>(&cluster.node("n2")?.admin, &later)?;
+        cluster.must("job cancel 4")?;
+        held.process.signal(Signal::CONT)?;
+        ensure!(!held.process.wait(SYNC_LIMIT)?.success(), "{}", held.process.output());
+        cluster.must("volume show new")?;
         check_volume(cluster, "vol0", &old)
     });
 }
