@@ -146,6 +146,9 @@ pub struct WishView {
     pub pool: Option<String>,
     /// The nodes that an operator has named. The cluster chooses the others, and replaces one whose replica is lost.
     pub nodes: Vec<String>,
+    /// The volume is from an earlier release, so its `nodes` are those that it had, whoever has chosen them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inferred: bool,
 }
 
 impl WishView {
@@ -153,7 +156,7 @@ impl WishView {
     pub fn of(state: &ClusterState, volume: &VolumeRecord) -> Option<Self> {
         let wish = volume.wish.as_ref()?;
         let nodes = wish.nodes.iter().map(|node| state.node_label(*node)).collect();
-        Some(Self { copies: wish.copies, pool: wish.pool.clone(), nodes })
+        Some(Self { copies: wish.copies, pool: wish.pool.clone(), nodes, inferred: wish.is_inferred })
     }
 
     /// True if it names exactly these nodes, one for each copy.

@@ -253,6 +253,10 @@ fn ctrl_c_cancels_a_job_and_health_warns_of_one_that_is_stuck() {
 fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
     with_fleet("wishes", |fleet| {
         found(fleet)?;
+        fleet.wait_whole("n1")?;
+        fleet.json("n1", "node drain n2")?;
+        refused(&fleet.typed("n1", "node drain n3")?, &["the drained n2 stops too", "Nothing was changed"])?;
+        fleet.json("n1", "node undrain n2")?;
         fleet.json("n1", "node empty n3")?;
         let named = format!("volume create db {VOLUME} --replicas n1,n3");
         refused(&fleet.typed("n1", &named)?, &["n3 was emptied", "node undrain n3"])?;
@@ -278,7 +282,7 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         refused(&fleet.typed("n1", "volume set db --copies 1")?, &["has 2 replicas", "remove-replica"])?;
         fleet.json("n1", "volume set db --copies 3")?;
         let said = fleet.typed("n1", "volume remove-replica db --on n2 --dry-run")?.ok()?.stdout;
-        ensure!(said.contains("keeps only 1 copy") && said.contains("--copies 3"), "{said}");
+        ensure!(said.contains("keeps only 2 copies") && said.contains("--copies 3"), "{said}");
         Ok(())
     });
 }

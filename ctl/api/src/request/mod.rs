@@ -236,7 +236,7 @@ requests! {
     VolumeAdopt { new, adopt } -> Done, Change, FullNode, Local;
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode, Provisioners;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode, Local;
-    VolumeCopies { volume, copies, dry_run } -> Done, Change, FullNode, Provisioners;
+    VolumeCopies { volume, copies, nodes, dry_run } -> Done, Change, FullNode, Provisioners;
     VolumeSet { volume, spec } -> Done, Change, FullNode, Provisioners;
     SnapshotSchedule { volumes, service, keep, freeze } -> Done, Change, FullNode, Operators;
     SnapshotUnschedule { volumes } -> Done, Change, FullNode, Operators;

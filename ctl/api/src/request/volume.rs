@@ -124,7 +124,7 @@ pub struct VolumeFill {
     pub unfinished: Option<PointId>,
     /// Its fill from now on.
     pub fill: Option<Fill>,
-    /// As in [`VolumeCreate`].
+    /// As in [`VolumeCreate`]. With the fill that is on record already, the request only claims this room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill_bytes: Option<u64>,
 }
@@ -534,6 +534,9 @@ pub struct VolumeCopies {
     pub volume: String,
     /// The number, which cannot be below that of its present replicas.
     pub copies: u8,
+    /// The nodes that are to keep their replicas. The cluster chooses the nodes of the other copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
     /// Only check the request, and report what would be done.
     #[serde(default)]
     pub dry_run: bool,

@@ -154,8 +154,10 @@ impl JobRunner {
             Some(Awaited::Replica(volume, node)) => {
                 let status = partial_status(&self.ops, &[*volume]).await;
                 let node = state.node_label(*node);
-                let replica =
-                    status.volumes.iter().flat_map(|view| &view.replicas).find(|it| it.node == node);
+                // The planner's text tells of a node that does not answer.
+                let answers = status.nodes.iter().any(|it| it.name == node && it.reachable);
+                let mut replicas = status.volumes.iter().flat_map(|view| &view.replicas);
+                let replica = replicas.find(|it| answers && it.node == node);
                 progress.text.clone() + &replica.map(|replica| how_far(&status, replica)).unwrap_or_default()
             }
             Some(Awaited::Service(name)) if may_quote => {

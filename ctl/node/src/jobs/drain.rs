@@ -5,27 +5,47 @@ use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::health::what_stops;
-use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_api::{Done, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::jobs::Task;
 use blkrepl_cluster::{ClusterOp, Duty, Level, NodeKind};
 use blkrepl_core::types::NodeId;
 use blkrepl_membership::cluster::lookup::find_node;
-use blkrepl_membership::events::NewEvent;
+use blkrepl_membership::events::{NewEvent, wall_seconds};
 
 use super::JobRunner;
 use super::attend::Stage;
+use crate::operations::services;
 use crate::operations::status::status_within;
-use crate::operations::{Operations, services};
 
 /// How long a node may take to answer before a drain counts it as dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What would stop with a node, and whether that is because the quorum would be lost; `None` if nothing would stop.
-async fn stops_with(ops: &Arc<Operations>, name: &str) -> Option<(String, bool)> {
-    let (view, _) = status_within(ops, ANSWER_TIMEOUT).await;
+async fn stops_with(runner: &JobRunner, name: &str) -> Option<(String, bool)> {
+    let (view, _) = status_within(&runner.ops, ANSWER_TIMEOUT).await;
     let loses_quorum = view.health.as_ref()?.if_it_dies.as_ref()?.get(name)?.quorum;
-    Some((what_stops(&view, name)?, loses_quorum))
+    let alone = what_stops(&view, name).map(|what| (what, loses_quorum));
+    if loses_quorum {
+        alone
+    } else {
+        stops_with_drained(runner, &view, name).map(|what| (what, true)).or(alone)
+    }
+}
+
+/// What would stop if the voters that were drained just before this one are stopped too.
+fn stops_with_drained(runner: &JobRunner, view: &StatusView, name: &str) -> Option<String> {
+    let state = runner.cluster.state();
+    let node = state.node_by_name(name)?.id;
+    let voters = runner.cluster.control.voters();
+    let mut others = state.jobs.about_to_stop(node, wall_seconds());
+    others.retain(|other| voters.contains(other));
+    let running = view.nodes.iter().filter(|it| it.reachable).map(|it| NodeId(it.id));
+    let left = running.filter(|id| voters.contains(id) && *id != node && !others.contains(id)).count();
+    let others = Vec::from_iter(others.into_iter().map(|id| state.node_label(id))).join(" and ");
+    (voters.contains(&node) && !others.is_empty() && !is_quorum(left, voters.len())).then(|| {
+        format!("everything, as soon as the drained {others} stops too; restart or undrain {others} first")
+    })
 }
 
 /// Marks a node as drained, and has a job move its services and primaries to other nodes.
@@ -53,7 +73,7 @@ pub(crate) async fn drain(runner: &Arc<JobRunner>, name: &str, force: bool) -> R
 async fn mark(runner: &Arc<JobRunner>, command: &str, id: NodeId, force: bool) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let name = state.node_label(id);
-    let warning = match stops_with(&runner.ops, &name).await {
+    let warning = match stops_with(runner, &name).await {
         // No move can save the quorum, so do not interrupt services in vain.
         Some((what, true)) if !force => {
             return Err(RefusalKind::NoQuorum.with(format!(
@@ -79,19 +99,20 @@ async fn mark(runner: &Arc<JobRunner>, command: &str, id: NodeId, force: bool) -
 
 /// The answer for a node that serves nothing.
 async fn conclude(runner: &JobRunner, name: &str, force: bool) -> Result<Done, Refusal> {
-    let ops = &runner.ops;
     let state = runner.cluster.state();
     let forced = services::forced_on(&state, name);
     let others = other_drained_voters(runner, name);
     let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}{others}");
-    let Some((what, loses_quorum)) = stops_with(ops, name).await else { return Ok(Done::of_cluster(text)) };
+    let Some((what, loses_quorum)) = stops_with(runner, name).await else {
+        return Ok(Done::of_cluster(text));
+    };
     let text = format!("{text}. But do not stop {name}: that would stop {what}. See `blkrepl health`");
     let kind = if loses_quorum { RefusalKind::NoQuorum } else { RefusalKind::InUse };
     if force { Ok(Done::of_cluster(text)) } else { Err(kind.with(text)) }
 }
 
-/// A warning if the quorum would be lost when all drained nodes stop. It is no refusal, because a node may stay drained
-/// and keep running for good.
+/// A warning if the quorum would be lost when all drained nodes stop. A node that was drained long ago is no reason
+/// to refuse, because it may stay drained and keep running for good.
 fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
     let state = runner.cluster.state();
     let voters = runner.cluster.control.voters();

@@ -50,7 +50,11 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
             if state.keeps_copies_without(record, &removal)
                 && state.wish(record).copies >= record.replicas.len()
             {
-                line += "; the cluster would make another copy as soon as a node can take it";
+                line += if !lost && record.member(node).is_some() {
+                    "; before that, the cluster would make another copy, or else as soon as a node can take it"
+                } else {
+                    "; the cluster would make another copy as soon as a node can take it"
+                };
             }
             lines.push(line);
         }
@@ -156,19 +160,19 @@ fn answer(runner: &JobRunner, stage: Stage, name: &str, lost: bool) -> Done {
 }
 
 /// The names of the volumes that `which` selects; `None` if there are none.
-fn names(state: &ClusterState, which: impl Fn(&VolumeRecord) -> bool) -> Option<String> {
-    let names = BTreeSet::from_iter(state.volumes.values().filter(|it| which(it)).map(|it| &it.name));
-    (!names.is_empty()).then(|| listed(&Vec::from_iter(names)))
+fn names(state: &ClusterState, which: impl Fn(&VolumeRecord) -> bool) -> Option<Vec<&str>> {
+    let names = BTreeSet::from_iter(state.volumes.values().filter(|it| which(it)).map(|it| it.name.as_str()));
+    (!names.is_empty()).then(|| Vec::from_iter(names))
 }
 
 /// Names the volumes that have fewer replicas than they wish for.
 fn missing_copies(state: &ClusterState) -> Option<String> {
-    let names = names(state, |volume| volume.replicas.len() < state.wish(volume).copies)?;
+    let names = listed(&names(state, |volume| volume.replicas.len() < state.wish(volume).copies)?);
     Some(format!("The cluster adds the missing copies of {names} as soon as a node can take them"))
 }
 
 /// Names the volumes that have only one replica, and wish for no more.
 fn single_copies(state: &ClusterState) -> Option<String> {
-    let names = names(state, |volume| volume.replicas.len() == 1 && state.wish(volume).copies == 1)?;
+    let names = names(state, |volume| volume.replicas.len() == 1 && state.wish(volume).copies == 1)?.join(", ");
     Some(format!("There is only one copy of {names}; `blkrepl volume add-replica` makes another"))
 }

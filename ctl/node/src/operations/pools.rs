@@ -137,7 +137,7 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Resul
     ops.cluster.check_quorum().await?;
     submit(&ops.cluster, op).await?;
     let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
-    let mut text = format!("pool {name} is no longer used on {}", on.join(" and "));
+    let mut text = format!("pool {name} is no longer used on {}", on.join(", "));
     for left in &state.pools.leftovers {
         if let Some(location) = left.location.as_ref().filter(|location| location.pool() == Some(name))
             && nodes.contains(&left.node)

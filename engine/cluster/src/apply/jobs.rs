@@ -88,6 +88,11 @@ fn begin(state: &mut ClusterState, order: Order) -> Result<(), Refused> {
     let id = state.jobs.last_id + 1;
     state.jobs.end(is_superseded, &End::Cancelled(format!("in favour of job {id}")));
     state.jobs.last_id = id;
+    if let Task::Drain(node) = *task
+        && state.jobs.drained.iter().all(|(other, _)| *other != node)
+    {
+        state.jobs.drained.push((node, order.time));
+    }
     let job = Job::new(state, id, order);
     state.jobs.all.push(job);
     Ok(())
@@ -109,6 +114,7 @@ fn has_same_aim(one: &Task, other: &Task) -> bool {
 /// An operator has undrained a node, and so no longer wants it to serve nothing or to leave.
 pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
     state.jobs.emptied.remove(&node);
+    state.jobs.forget_drain(node);
     let end = End::Cancelled(format!("because {} was undrained", state.node_label(node)));
     state.jobs.end(|job| job.order.task.node() == Some(node), &end);
 }
@@ -116,6 +122,7 @@ pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
 /// A node is about to be removed. Its jobs end in the same commit, because the leader may be that node.
 pub(super) fn follow_removal(state: &mut ClusterState, node: NodeId) {
     state.jobs.emptied.remove(&node);
+    state.jobs.forget_drain(node);
     state.jobs.emptied_pools.retain(|(of, _)| *of != node);
     state.jobs.end(|job| job.order.task.node() == Some(node), &End::Done);
     let end = End::Cancelled(format!("because {} was removed", state.node_label(node)));

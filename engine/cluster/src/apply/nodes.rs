@@ -137,7 +137,9 @@ pub(super) fn register(
              back or copied; {REJOIN}"
         )));
     }
-    record.incarnation = Some(incarnation);
+    if record.incarnation.replace(incarnation) != Some(incarnation) {
+        state.jobs.forget_drain(node);
+    }
     record.os_boot = os_boot;
     record.addrs = addrs;
     // A rejoin token records the node's last boot counter, so a new start invalidates the token.

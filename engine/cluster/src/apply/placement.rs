@@ -1,7 +1,5 @@
 //! The commands about zones and placement.
 
-use std::collections::BTreeSet;
-
 use blkrepl_core::types::LogIndex;
 
 use super::clients::find;
@@ -36,12 +34,18 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
             find(state, volume)?.wish = Some(wish);
             Ok(None)
         }
-        PlacementOp::Copies(volume, copies) => {
+        PlacementOp::Copies(volume, copies, nodes) => {
             let record =
                 state.volumes.get(&volume).ok_or_else(|| Refused::NoSuchVolume(volume.to_string()))?;
             let old = state.wish(record).into_owned();
             let has = state.wish_of_layout(record).copies;
-            let wish = Wish { copies, pool: old.pool, nodes: BTreeSet::new(), added: 0 };
+            if nodes.len() > copies || nodes.iter().any(|node| record.replica(*node).is_none()) {
+                return Err(Refused::WrongState(format!(
+                    "volume {} has other replicas than those named",
+                    record.name
+                )));
+            }
+            let wish = Wish { copies, pool: old.pool, nodes, ..Wish::default() };
             wish.check()?;
             if copies < has && copies != old.copies {
                 return Err(Refused::WrongState(format!(

@@ -42,10 +42,19 @@ fn set(state: &mut ClusterState, id: VolumeId, wish: Wish) {
 
 fn follow_additions(state: &ClusterState, wish: &mut Wish, old: &VolumeRecord, volume: &VolumeRecord) {
     let by_the_cluster = state.replacement(volume).map(|replacement| replacement.to);
-    let was_complete = old.replicas.len() >= wish.copies;
     for node in volume.nodes().filter(|node| old.replica(*node).is_none()) {
-        if was_complete && Some(node) != by_the_cluster {
+        let withdrawn = wish.withdrawn.take();
+        let is_put_back = withdrawn == Some(node);
+        if Some(node) == by_the_cluster || old.replicas.len() < wish.copies && !is_put_back {
+            continue;
+        }
+        // A replica that only changes its disk keeps a node that the cluster has chosen.
+        if !is_put_back || wish.nodes.len() == wish.copies {
             wish.nodes.insert(node);
+        }
+        // Otherwise the new replica may stand in for a lost one.
+        if withdrawn.is_some() && old.in_sync.len() == old.replicas.len() {
+            wish.copies += 1;
         }
     }
 }
@@ -57,13 +66,15 @@ fn follow_removal(
     gone: NodeId,
     replacement: Option<Replacement>,
 ) {
+    wish.withdrawn = None;
     match replacement {
         None => {
-            let mut removals = state.jobs.removals().filter(|(_, removal)| removal.node == gone);
-            if !removals.any(|(_, removal)| state.keeps_copies_without(volume, removal)) {
-                let fewer = wish.copies.saturating_sub(volume.replicas.len());
-                wish.copies -= fewer;
-                wish.added = wish.added.saturating_sub(fewer);
+            let removal = state.jobs.removals().map(|(_, removal)| removal).find(|it| it.node == gone);
+            let keeps_copies = removal.is_some_and(|removal| state.keeps_copies_without(volume, removal));
+            if !keeps_copies && wish.copies > volume.replicas.len() {
+                wish.copies -= 1;
+                wish.withdrawn = (removal.is_none() && wish.added == 0).then_some(gone);
+                wish.added = wish.added.saturating_sub(1);
             }
             wish.nodes.remove(&gone);
         }

@@ -147,7 +147,7 @@ fn no_place(state: &ClusterState, homeless: &[Homeless]) -> Option<Refusal> {
     let names = names(homeless.iter().map(|one| &state.volumes[&one.volume]));
     let place = first.pool.as_ref().map_or("no pools".into(), |pool| format!("a pool {pool}"));
     let other = if first.unfit.is_empty() {
-        "do with a copy less for a while: `volume remove-replica`, then `volume add-replica --pool POOL`"
+        "do with a copy less for a while: `volume remove-replica`, then `volume add-replica --pool POOL` there"
     } else {
         "name another pool with --into"
     };

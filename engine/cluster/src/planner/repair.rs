@@ -110,7 +110,15 @@ impl Round<'_> {
             let blocks_rebuild = is_held && self.lost(volume).next().is_some();
             let text = match stand {
                 Stand::Awaits(node) => {
-                    format!("the replica on {} has to get in sync", state.node_label(node))
+                    let is_rebuilt = replacement.is_none()
+                        && self.restore_after(volume).is_some()
+                        && state.does_full_part(node);
+                    let or = if is_rebuilt {
+                        ", or the cluster replaces it after the restore-after time"
+                    } else {
+                        ""
+                    };
+                    format!("the replica on {} has to get in sync{or}", state.node_label(node))
                 }
                 _ => self.words(volume, &stand),
             };
@@ -241,7 +249,15 @@ impl Round<'_> {
             (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },
         };
         let size = Size::of(volume, self.facts);
-        let failures = self.memory.failures(volume.id, self.now);
+        let mut failures = self.memory.failures(volume.id, self.now);
+        if let (Some(node), Purpose::Missing) = (wish.withdrawn, purpose) {
+            failures.entry(node).or_default().bar = Some(Refusal::failed(format!(
+                "an operator has removed the replica on {}; `blkrepl volume set {} --copies {}` allows that node again",
+                state.node_label(node),
+                volume.name,
+                wish.copies
+            )));
+        }
         let demand = Demand::of_cluster(size, pool, volume.nodes(), leaving, failures);
         // Outside a job, a replica moves only to a better zone.
         let crowded =
@@ -282,7 +298,10 @@ impl Round<'_> {
             self.removal_of(from).is_some_and(|removal| removal.is_lost || removal.discards_differing);
         let is_needless = is_rebuild && self.well(volume, &[to]) >= copies;
         if volume.member(to).is_none() {
-            if is_needless || is_rebuild && self.is_well(volume, from) {
+            if is_needless
+                || is_rebuild && self.is_well(volume, from)
+                || self.misses_heir(volume, replacement)
+            {
                 return self.remove(volume, to, true);
             }
             return self.await_new(volume, replacement);
@@ -312,6 +331,14 @@ impl Round<'_> {
             Some(&lost) => self.remove(volume, lost, false),
             None => self.await_other(volume, &[from]),
         }
+    }
+
+    /// True if an operator has named another node for the replica, after its copy had begun. A rebuild goes on while
+    /// its node answers, because the volume lacks a copy meanwhile.
+    fn misses_heir(&self, volume: &VolumeRecord, Replacement { from, to, is_rebuild }: Replacement) -> bool {
+        let heir = self.removal_of(from).and_then(|removal| removal.heir.as_ref());
+        heir.is_some_and(|heir| volume.replica(heir.node).is_none())
+            && (!is_rebuild || self.condition(volume, to) == Some(&Condition::Away))
     }
 
     /// Waits for the new replica of a replacement, or gives it up and remembers its node.

@@ -135,12 +135,17 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A stand in words. To a wait for a replica, the runner appends how far that replica is.
+    /// A stand in words. To a wait for a replica whose node answers, the runner appends how far that replica is.
     pub(super) fn words(&self, volume: &VolumeRecord, stand: &Stand) -> String {
         match stand {
             Stand::Acts(text) => text.clone(),
             Stand::Awaits(node) => {
-                format!("volume {} is copied to {}", volume.name, self.state.node_label(*node))
+                let name = self.state.node_label(*node);
+                let text = format!("volume {} is copied to {name}", volume.name);
+                if self.facts.answering.contains(node) {
+                    return text;
+                }
+                format!("{text}: waits, {name} does not answer; start it")
             }
             Stand::Held(obstacle) => obstacle.refusal.text.clone(),
         }

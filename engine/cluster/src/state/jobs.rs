@@ -17,6 +17,9 @@ pub const RUNNING_MAX: usize = 64;
 /// So many jobs that have ended stay on record, and as many again that have filled volumes.
 pub const ENDED_MAX: usize = 32;
 
+/// For so many seconds after its drain, a node may be stopped at any moment. Later, it is taken to stay drained.
+const STOP_WINDOW_S: u64 = 3600;
+
 /// What a job is to achieve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -243,6 +246,8 @@ pub struct Jobs {
     /// The pools that a job has emptied, each with its node. The cluster's own work keeps out until the next
     /// `pool add`.
     pub emptied_pools: BTreeSet<(NodeId, String)>,
+    /// The nodes that have not restarted since their drain, in the order of the drains, each with the drain's time.
+    pub drained: Vec<(NodeId, u64)>,
 }
 
 impl Jobs {
@@ -278,6 +283,21 @@ impl Jobs {
     #[must_use]
     pub fn has_emptied(&self, node: NodeId, pool: &str) -> bool {
         self.emptied_pools.contains(&(node, pool.into()))
+    }
+
+    /// The nodes that were drained shortly before `node`, and may be stopped at any moment. `now`: seconds since 1970.
+    #[must_use]
+    pub fn about_to_stop(&self, node: NodeId, now: u64) -> Vec<NodeId> {
+        let earlier = self.drained.iter().take_while(|(other, _)| *other != node);
+        earlier
+            .filter(|(_, time)| now.saturating_sub(*time) < STOP_WINDOW_S)
+            .map(|(other, _)| *other)
+            .collect()
+    }
+
+    /// A node has restarted, or is no longer drained.
+    pub(crate) fn forget_drain(&mut self, node: NodeId) {
+        self.drained.retain(|(other, _)| *other != node);
     }
 
     /// True if a job has stopped this service, and starts it again when it ends.

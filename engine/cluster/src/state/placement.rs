@@ -38,9 +38,9 @@ pub enum PlacementOp {
     },
     /// Sets the wish of a volume.
     Wish(VolumeId, Wish),
-    /// Changes the number of copies in that wish, and leaves their nodes to the cluster. It removes no replica, so it
-    /// cannot go below their number.
-    Copies(VolumeId, usize),
+    /// Changes the number of copies and the named nodes in that wish. It removes no replica, so the number cannot go
+    /// below theirs, and each named node needs one.
+    Copies(VolumeId, usize, BTreeSet<NodeId>),
 }
 
 impl PlacementOp {

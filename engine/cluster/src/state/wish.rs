@@ -12,7 +12,7 @@ use super::{ClusterState, VolumeRecord};
 use crate::refused::Refused;
 
 /// The wish of a volume. Commands of operators change it, and the cluster's own repairs do not.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
     /// The number of replicas.
     pub copies: usize,
@@ -26,6 +26,14 @@ pub struct Wish {
     /// the removal of a node gives such a copy up.
     #[serde(default)]
     pub added: usize,
+    /// The node of the replica that an operator has removed, until the replicas change again. The cluster adds no
+    /// missing copy there. If the operator adds a replica next, the wish is as it was before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<NodeId>,
+    /// Nobody has stated this wish. It follows from the replicas of a volume that an earlier release has made, so the
+    /// cluster may have chosen its `nodes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_inferred: bool,
 }
 
 impl Wish {
@@ -70,7 +78,7 @@ impl ClusterState {
         let nodes = BTreeSet::from_iter(volume.nodes().filter(|node| Some(*node) != new));
         let was_named = nodes.iter().any(|node| self.pools.of(*node).count() > 1);
         let pool = if was_named { self.shared_pool(volume).map(Into::into) } else { None };
-        Wish { copies: nodes.len(), pool, nodes, added: 0 }
+        Wish { copies: nodes.len(), pool, nodes, is_inferred: true, ..Wish::default() }
     }
 
     /// True if a volume is to keep its number of copies, although a job removes one of its nodes. Otherwise the

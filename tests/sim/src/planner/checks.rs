@@ -174,7 +174,8 @@ impl World {
             "L3",
             format_args!("{name} still replaces a replica"),
         )?;
-        let has_home = volume.nodes().all(|node| !self.homes(volume, pool_like(node)).is_empty());
+        let is_home = |node: &NodeId| wish.withdrawn != Some(*node);
+        let has_home = volume.nodes().all(|node| self.homes(volume, pool_like(node)).iter().any(is_home));
         let is_right =
             volume.replicas.len() == wish.copies || volume.replicas.len() < wish.copies && !has_home;
         self.demand(is_right, "L4", format_args!("{name} has {:?}, and wishes {wish:?}", volume.in_sync))?;

@@ -125,7 +125,8 @@ impl World {
             home: None,
         };
         let seconds = self.rng.pick(&[None, Some(5), Some(30), Some(120)]);
-        let wish = ClusterOp::Placement(PlacementOp::Wish(id, Wish { copies, pool, nodes, added: 0 }));
+        let wish =
+            ClusterOp::Placement(PlacementOp::Wish(id, Wish { copies, pool, nodes, ..Wish::default() }));
         self.data.insert(id, 0);
         self.commit(ClusterOp::Together(vec![
             create,

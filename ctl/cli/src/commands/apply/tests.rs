@@ -377,13 +377,22 @@ fn yesterdays_file_undoes_neither_the_growth_nor_the_labels_of_a_driver() {
 }
 
 #[test]
-fn copies_in_place_of_replicas_leave_the_nodes_to_the_cluster() {
-    let mut present = cluster("[volume.v]\nsize = '1MiB'\nreplicas = ['n1', 'n2']");
+fn a_file_names_or_frees_the_nodes_of_a_wish_unless_an_earlier_release_has_made_the_volume() {
+    let [by_name, by_count] =
+        ["replicas = ['n1', 'n2']", "copies = 2"].map(|key| format!("[volume.v]\nsize = '1MiB'\n{key}"));
+    let mut present = cluster(&by_name);
     present.status.volumes[0].name = "v".into();
-    for (named, expected) in [(json!(["n1", "n2"]), "volume_copies v"), (json!(["n1"]), ""), (json!([]), "")]
-    {
-        present.status.volumes[0].wish = serde_json::from_value(json!({"copies": 2, "nodes": named})).ok();
-        assert_eq!(steps(&present, "[volume.v]\nsize = '1MiB'\ncopies = 2", false), expected);
+    for (nodes, inferred, changes) in [
+        (json!(["n1", "n2"]), false, [false, true]),
+        (json!(["n1", "n4"]), false, [true, true]),
+        (json!(["n1"]), false, [true, false]),
+        (json!([]), false, [true, false]),
+        (json!(["n1", "n2"]), true, [false, false]),
+    ] {
+        let wish = json!({"copies": 2, "nodes": nodes, "inferred": inferred});
+        present.status.volumes[0].wish = serde_json::from_value(wish.clone()).ok();
+        let expected = changes.map(|changes| if changes { "volume_copies v" } else { "" });
+        assert_eq!([&by_name, &by_count].map(|file| steps(&present, file, false)), expected, "{wish}");
     }
 }
 

@@ -237,7 +237,9 @@ fn move_replicas(
     if !draft.options.deletes {
         draft.plan.report.kept.extend(removed.drain(..).map(|node| format!("replica of {name} on {node}")));
     }
-    let names_all = wish.is_some_and(|wish| wish.names(&wish.nodes));
+    // A file that has matched a volume of an earlier release still does, whether it names the nodes or not.
+    let stated = wish.filter(|wish| !wish.inferred);
+    let names_all = stated.is_some_and(|wish| wish.names(&wish.nodes));
     if let Some(wanted) = new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all) {
         change_copies(draft, name, wanted, old.replicas.len());
     }
@@ -273,7 +275,24 @@ fn move_replicas(
         }
         draft.step(Step::OnVolume(name.into(), request(false)));
     }
+    // A wish that names the present nodes follows the additions and removals by itself.
+    let lags_behind = stated.is_some_and(|wish| !wish.names(&old.replicas));
+    if lags_behind && !is_wished && after.len() == new.replicas.len() {
+        name_nodes(draft, name, &new.replicas);
+    }
     after
+}
+
+/// Records the nodes of a volume's replicas as its wish.
+fn name_nodes(draft: &mut Draft<'_>, name: &str, nodes: &[String]) {
+    draft.plan.report.remark(
+        "volume",
+        name,
+        format!("keeps its replicas on {} from now on", nodes.join(", ")),
+    );
+    let copies = nodes.len().try_into().unwrap_or(u8::MAX);
+    let request = VolumeCopies { volume: name.into(), copies, nodes: nodes.to_vec(), dry_run: false };
+    draft.step(Step::Change(request.into()));
 }
 
 /// Lets a volume that `has` so many replicas wish for another number. Only an operator chooses a replica that goes.
@@ -288,7 +307,8 @@ fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, has: usize) {
             name,
             format!("keeps {} from now on, on nodes that the cluster chooses", copies_text(copies.into())),
         );
-        return draft.step(Step::Change(VolumeCopies { volume: name.into(), copies, dry_run: false }.into()));
+        let request = VolumeCopies { volume: name.into(), copies, nodes: Vec::new(), dry_run: false };
+        return draft.step(Step::Change(request.into()));
     };
     draft
         .plan

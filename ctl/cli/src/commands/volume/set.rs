@@ -100,7 +100,9 @@ impl VolumeSetArgs {
             further.insert(at, ("--snapshot-limit", limit(true), limit(self.confirm.is_dry_run())));
         }
         if let Some(copies) = self.copies {
-            let request = |dry_run| request::VolumeCopies { volume: volume.clone(), copies, dry_run }.into();
+            let request = |dry_run| {
+                request::VolumeCopies { volume: volume.clone(), copies, nodes: Vec::new(), dry_run }.into()
+            };
             further.push(("--copies", request(true), request(self.confirm.is_dry_run())));
         }
         // Try them first, so that a refusal of any request leaves everything unchanged.

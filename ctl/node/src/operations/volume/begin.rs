@@ -103,13 +103,13 @@ fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
     Wish {
         copies: wanted.copies.map_or(new.replicas.len(), usize::from),
         pool: wanted.pool.clone(),
-        added: 0,
         nodes: new
             .replicas
             .iter()
             .copied()
             .filter(|node| wanted.copies.is_none() || has_disk(node))
             .collect(),
+        ..Wish::default()
     }
 }
 

@@ -275,7 +275,7 @@ fn lowered_wish(state: &ClusterState, record: &VolumeRecord, on: NodeId) -> Stri
     }
     format!(
         ". From then on it keeps only {}; `blkrepl volume set {} --copies {}` has the cluster make up for that",
-        copies_text(left),
+        copies_text(wish.copies - 1),
         record.name,
         wish.copies
     )

@@ -11,7 +11,7 @@ use blkrepl_api::{Done, OptionsView, Refusal, RefusalKind, SettingsView, Sharing
 use blkrepl_cluster::mirrors::OFFER_LABEL;
 use blkrepl_cluster::placement::PlacementOp;
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
-use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::cluster::lookup::{check_level, find_node, find_volume};
 use blkrepl_membership::events::NewEvent;
 
 use super::{clients, spec};
@@ -61,17 +61,21 @@ pub(crate) async fn set(
 
 /// Changes the number of copies in a volume's wish.
 pub(crate) async fn set_copies(ops: &Arc<Operations>, request: &VolumeCopies) -> Result<Done, Refusal> {
-    let VolumeCopies { volume: ref name, copies, dry_run } = *request;
+    let VolumeCopies { volume: ref name, copies, ref nodes, dry_run } = *request;
     let state = ops.state();
     check_level(&state, Level::JOBS, "record the copies of a volume")?;
     let record = find_volume(&state, name)?;
-    let op = ClusterOp::Placement(PlacementOp::Copies(record.id, copies.into()));
+    let named = nodes.iter().map(|node| find_node(&state, node)).collect::<Result<_, _>>()?;
+    let op = ClusterOp::Placement(PlacementOp::Copies(record.id, copies.into(), named));
     ops.cluster.judge(op.clone())?;
     let mut text = format!(
         "volume {name} {} {}",
         if dry_run { "would keep" } else { "keeps" },
         copies_text(copies.into())
     );
+    if !nodes.is_empty() {
+        text += &format!(", on {}", nodes.join(", "));
+    }
     if usize::from(copies) > record.replicas.len() {
         text += "; the cluster adds those that it lacks as soon as a node can take them, and health warns until then";
     }

@@ -97,7 +97,7 @@ impl Bench {
     }
 
     fn wish(&mut self, copies: usize, pool: Option<&str>) {
-        let wish = Wish { copies, pool: pool.map(Into::into), nodes: BTreeSet::new(), added: 0 };
+        let wish = Wish { copies, pool: pool.map(Into::into), ..Wish::default() };
         self.c.must(ClusterOp::Placement(PlacementOp::Wish(V, wish)));
     }
 

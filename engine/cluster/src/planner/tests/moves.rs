@@ -104,7 +104,7 @@ fn a_number_of_copies_frees_the_nodes_that_were_named() {
     let mut b = Bench::new("aab", [(8, vec![0, 1])]);
     b.run(10);
     assert_eq!(b.members(), [0, 1]);
-    b.c.must(ClusterOp::Placement(PlacementOp::Copies(V, 2)));
+    b.c.must(ClusterOp::Placement(PlacementOp::Copies(V, 2, BTreeSet::new())));
     b.run(10);
     assert_eq!(b.members(), [0, 2]);
 }
@@ -244,6 +244,54 @@ fn a_replica_that_was_added_by_hand_stands_in_for_that_of_a_removed_node() {
     let removal = Removal { node: node(0), is_lost: false, discards_differing: false, heir: None };
     assert_eq!((b.carry_out(Task::Remove(removal)), b.members()), (0, vec![1, 2]));
     assert_eq!((b.c.state.wish(b.volume()).copies, b.c.state.wish(b.volume()).added), (2, 0));
+}
+
+#[test]
+fn a_replica_that_is_removed_and_put_back_leaves_the_wish_as_it_was() {
+    for (copies, is_named) in [(2, true), (2, false), (3, false)] {
+        let mut b = Bench::new("aa", [(8, vec![0, 1])]);
+        if !is_named {
+            b.wish(copies, None);
+        }
+        let before = b.volume().wish.clone();
+        b.propose(V, ProposalKind::Drop(member(FIRST + 1, 1)));
+        b.run(10);
+        assert_eq!((b.members(), b.c.state.wish(b.volume()).copies), (vec![0], copies - 1));
+        b.c.must(ClusterOp::AddReplica { volume: V, expected_epoch: b.volume().epoch, node: node(1) });
+        b.run(10);
+        assert_eq!(b.volume().wish, before);
+    }
+}
+
+#[test]
+fn a_second_heir_gets_the_replicas_that_were_on_their_way_to_the_first() {
+    let by = |at| {
+        let heir = Some(Heir { node: node(at), as_file: false, pool: None, disks: Vec::new() });
+        Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir })
+    };
+    let mut b = Bench::new("aaaa", [(8, vec![0, 1])]);
+    b.ill.insert(node(2), Condition::Away);
+    b.begin(by(2));
+    b.run(5);
+    assert!(b.c.state.jobs.all[0].progress.text.contains("n12 does not answer"));
+    b.begin(by(3));
+    b.run(10);
+    assert_eq!((b.members(), b.volume().replicas.len()), (vec![0, 3], 2));
+}
+
+#[test]
+fn a_drained_node_is_about_to_stop_for_an_hour_unless_it_restarts() {
+    let mut b = Bench::new("aaa", []);
+    for at in [1, 0] {
+        b.c.must(ClusterOp::SetDuty { node: node(at), duty: Some(crate::Duty::Drained) });
+        b.carry_out(Task::Drain(node(at)));
+    }
+    let before = |b: &Bench, at, now| b.c.state.jobs.about_to_stop(node(at), now);
+    assert_eq!([before(&b, 1, 10), before(&b, 0, 10), before(&b, 0, 3600)], [vec![], vec![node(1)], vec![]]);
+    b.c.register(FIRST + 1, 2);
+    assert_eq!(before(&b, 2, 10), [node(0)]);
+    b.c.must(ClusterOp::SetDuty { node: node(0), duty: None });
+    assert_eq!(before(&b, 2, 10), []);
 }
 
 proptest! {
