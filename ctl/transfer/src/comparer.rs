@@ -87,6 +87,17 @@ impl<'a> Comparer<'a> {
         Ok(())
     }
 
+    /// The bytes of `range` that lie in holes.
+    pub fn holes_in(&self, range: Range<u64>) -> u64 {
+        let len = range.end - range.start;
+        len - self.pieces(range).map(|piece| piece.end - piece.start).sum::<u64>()
+    }
+
+    /// The bytes that are no holes.
+    pub fn data_bytes(&self) -> u64 {
+        self.data.iter().map(|range| range.end - range.start).sum()
+    }
+
     /// The parts of `range` that are no holes, each short enough for one read.
     fn pieces(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
         let from = self.data[self.data.partition_point(|data| data.end <= range.start)..].iter();

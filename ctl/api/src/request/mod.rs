@@ -288,7 +288,8 @@ requests! {
     Tokens {} -> Vec<TokenView>, Inspect, AnyNode, Operators;
     TokenRevoke { node } -> Done, Change, FullNode, Operators;
     NodeRemove { node, lost, dry_run, discard_differing } -> Done, Change, FullNode, Operators;
-    NodeReplace { node, by, as_file, lost, discard_differing, pool, disks } -> Done, Change, FullNode, Operators;
+    NodeReplace { node, by, as_file, lost, discard_differing, pool, disks, no_room_check, dry_run }
+        -> Done, Change, FullNode, Operators;
     NodeSet { nodes, zone } -> Done, Change, FullNode, Operators;
     NodeEmpty { node, into, dry_run } -> Done, Change, FullNode, Operators;
     PoolEmpty { pool, nodes, into, dry_run } -> Done, Change, FullNode, Operators;

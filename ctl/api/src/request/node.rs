@@ -119,6 +119,14 @@ pub struct NodeReplace {
     #[arg(long = "disk", value_name = "NODE:PATH")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<NodePath>,
+    /// Go on although the new node's pool seems too small, as on a disk that compresses.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub no_room_check: bool,
+    /// Only say what the command would do.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
 }
 
 /// Move what is served on a node away, so that it can be serviced.

@@ -27,8 +27,8 @@ pub struct PoolAdd {
     #[arg(long, value_name = "VG[/THIN]", conflicts_with = "dir")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lvm: Option<String>,
-    /// The nodes have this pool already, but its file system was replaced. Without this option, a directory that has
-    /// lost its mark counts as not mounted.
+    /// The nodes have this pool already, but its file system was replaced; the replicas that it has lost are copied
+    /// again. Without this option, a directory that has lost its mark counts as not mounted.
     #[arg(long, requires = "dir")]
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub replaced: bool,

@@ -34,6 +34,14 @@ impl JobRunner {
         }
     }
 
+    /// The facts of all volumes, and the room of all nodes.
+    pub(super) async fn gather_all(&self, state: &ClusterState) -> (Facts, Rooms) {
+        let mut facts =
+            self.gather(state, &Needs { all_volumes: true, rooms: true, ..Needs::default() }).await;
+        let rooms = facts.rooms.take().unwrap_or_default();
+        (facts, rooms)
+    }
+
     /// A measurement may take long, so a node that is silent is not asked for one.
     async fn rooms(&self, state: &ClusterState, answering: &BTreeSet<NodeId>) -> Rooms {
         let data =

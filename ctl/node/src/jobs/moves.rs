@@ -8,7 +8,7 @@ use blkrepl_api::request::{NodeEmpty, PoolEmpty, Rebalance};
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::jobs::{JobOp, Task};
-use blkrepl_cluster::planner::{Move, Needs, Outlook, foresee};
+use blkrepl_cluster::planner::{Move, Outlook, foresee};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::task;
@@ -108,8 +108,7 @@ async fn carry_out(
 }
 
 async fn look(runner: &JobRunner, state: &Arc<ClusterState>, task: &Task) -> Result<Outlook, Refusal> {
-    let mut facts = runner.gather(state, &Needs { all_volumes: true, rooms: true, ..Needs::default() }).await;
-    let rooms = facts.rooms.take().unwrap_or_default();
+    let (facts, rooms) = runner.gather_all(state).await;
     let is_long = state.has_many_volumes();
     let state = Arc::clone(state);
     let task = task.clone();

@@ -8,6 +8,7 @@ use blkrepl_api::health::listed;
 use blkrepl_api::request::{NodeRemove, NodeReplace};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::jobs::{Removal, Task};
+use blkrepl_cluster::planner;
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, VolumeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_membership::cluster::lookup::find_node;
@@ -44,17 +45,28 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
     check_equal(runner, &state, &removal).await?;
     let services = if lost { Vec::new() } else { state.services_to_move(node)? };
     if dry_run {
+        let all = volumes_on(&state, node);
+        let mut kept = all.clone();
+        kept.retain(|it| {
+            state.keeps_copies_without(it, &removal) && state.wish(it).copies >= it.replicas.len()
+        });
+        let (facts, rooms) = runner.gather_all(&state).await;
+        let found = if lost { Vec::new() } else { planner::successors(&state, node, &kept, &facts, &rooms)? };
         let mut lines = Vec::new();
-        for record in volumes_on(&state, node) {
+        for record in all {
             let mut line = replicas::plan(&runner.cluster, &state, record, node).await?;
-            if state.keeps_copies_without(record, &removal)
-                && state.wish(record).copies >= record.replicas.len()
-            {
-                line += if !lost && record.member(node).is_some() {
-                    "; before that, the cluster would make another copy, or else as soon as a node can take it"
-                } else {
-                    "; the cluster would make another copy as soon as a node can take it"
-                };
+            match kept.iter().position(|it| it.id == record.id).map(|at| found.get(at)) {
+                Some(Some(Ok(to))) if record.member(node).is_some() => {
+                    line += &format!(
+                        "; before that, the cluster would make another copy on {}",
+                        state.node_label(*to)
+                    );
+                }
+                Some(Some(Err(why))) => {
+                    line += &format!("; {why}. The cluster would make one as soon as a node can")
+                }
+                Some(_) => line += "; the cluster would make another copy as soon as a node can take it",
+                None => {}
             }
             lines.push(line);
         }
@@ -67,13 +79,22 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
 
 /// Replaces a node: its replicas are copied to the node `by`, and then the node is removed.
 pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> Result<Done, Refusal> {
-    let NodeReplace { node: ref old, ref by, lost, discard_differing, as_file, ref pool, ref disks } =
-        *request;
+    let NodeReplace {
+        node: ref old,
+        ref by,
+        lost,
+        discard_differing,
+        as_file,
+        ref pool,
+        ref disks,
+        no_room_check,
+        dry_run,
+    } = *request;
     let mut command = format!("node replace {old} --by {by}{}", flags(lost, discard_differing));
     command.extend(as_file.then_some(" --as-file"));
     command.extend(pool.iter().map(|pool| format!(" --pool {pool}")));
     command.extend(disks.iter().map(|disk| format!(" --disk {}", String::from(disk.clone()))));
-    if let Some(stage) = runner.resume(&command).await? {
+    if !dry_run && let Some(stage) = runner.resume(&command).await? {
         return Ok(answer(runner, stage, old, lost));
     }
     let state = runner.cluster.state();
@@ -94,8 +115,26 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
         return Err(RefusalKind::Unreachable.with(text));
     }
     check_equal(runner, &state, &removal).await?;
-    removal.heir = Some(locations::heir(&state, request, node, new.id)?);
-    Ok(answer(runner, runner.begin(&command, Task::Remove(removal)).await?, old, lost))
+    let heir = locations::heir(&state, request, node, new.id)?;
+    let mut warnings = Vec::from_iter(planner::check_heir_services(&state, node, new.id));
+    if !no_room_check && state.pools.of(new.id).next().is_some() {
+        let (facts, rooms) = runner.gather_all(&state).await;
+        warnings.extend(planner::check_heir_room(&state, node, &heir, &facts, &rooms)?);
+    }
+    removal.heir = Some(heir);
+    let mut done = if dry_run {
+        let names = Vec::from_iter(volumes_on(&state, node).into_iter().map(|volume| &volume.name));
+        let copies = if names.is_empty() {
+            String::new()
+        } else {
+            format!("{by} would get {}, and then ", listed(&names))
+        };
+        Done::of_cluster(format!("{copies}{old} would leave the cluster"))
+    } else {
+        answer(runner, runner.begin(&command, Task::Remove(removal)).await?, old, lost)
+    };
+    done.text.extend(warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
+    Ok(done)
 }
 
 /// The volumes that have a replica on a node, sorted by name.
@@ -173,6 +212,7 @@ fn missing_copies(state: &ClusterState) -> Option<String> {
 
 /// Names the volumes that have only one replica, and wish for no more.
 fn single_copies(state: &ClusterState) -> Option<String> {
-    let names = names(state, |volume| volume.replicas.len() == 1 && state.wish(volume).copies == 1)?.join(", ");
+    let names =
+        names(state, |volume| volume.replicas.len() == 1 && state.wish(volume).copies == 1)?.join(", ");
     Some(format!("There is only one copy of {names}; `blkrepl volume add-replica` makes another"))
 }

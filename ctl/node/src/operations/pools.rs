@@ -10,16 +10,18 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{Room, StorageView, limits_text};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::planner::{self, Ledger, Rooms};
-use blkrepl_cluster::pools::PoolOp;
+use blkrepl_cluster::pools::{Backing, Location, PoolOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_disks::pool;
 use blkrepl_host::config::check_name;
+use blkrepl_host::task;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::lookup::{check_level, find_node};
 use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 use blkrepl_membership::events::NewEvent;
+use blkrepl_replicas::volumes::OldCopy;
 
 use super::Operations;
 use super::status::partial_status;
@@ -195,7 +197,30 @@ pub(crate) async fn capacity(ops: &Arc<Operations>, request: &PoolRoom) -> Capac
 impl Handler<calls::AcceptPool> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AcceptPool) -> Result<Room, Refusal> {
         call.backing.check()?;
-        self.blocking(move |_| Ok(pool::accept(&call.backing)?)).await
+        let backing = call.backing.clone();
+        let room = self.blocking(move |_| Ok(pool::accept(&call.backing)?)).await?;
+        task::spawn(refill(Arc::clone(self), backing));
+        Ok(room)
+    }
+}
+
+/// Recreates the failed replicas whose files are gone with a pool's former disk. A resync then fills them.
+async fn refill(ops: Arc<Operations>, backing: Backing) {
+    let state = ops.state();
+    for volume in state.volumes.values().filter(|volume| ops.volumes.failure(volume.id).is_some()) {
+        let location = state.pools.location(volume.id, ops.config.id);
+        if !matches!(location, Some(Location::Pool { backing: its, .. }) if *its == backing) {
+            continue;
+        }
+        // The metadata lies in the node's directory, and has outlived the disk.
+        let data = ops.volumes.place(volume).paths().data.clone();
+        let is_gone = task::spawn_blocking(move || data.try_exists().is_ok_and(|exists| !exists))
+            .await
+            .unwrap_or(false);
+        let old_copy = if is_gone { OldCopy::Discarded } else { OldCopy::Lost };
+        if let Err(why) = ops.volumes.recreate(volume.id, old_copy).await {
+            tracing::warn!("the replica of {} in the replaced pool stays failed: {why}", volume.name);
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use super::ledger::{Ledger, Origin, Size, whole_size};
 use super::memory::Memory;
 use super::place::{Demand, PoolChoice, place};
 use crate::refusal::Refusal;
+use crate::state::findings::{FindingKey, FindingKind, Subject};
 use crate::state::{ClusterState, VolumeRecord};
 
 /// Two places are even if their shares differ by at most this part of the mean share.
@@ -221,7 +222,11 @@ impl<'a> Layout<'a> {
     }
 
     fn spread(&mut self, volume: &VolumeRecord) {
-        if self.spared.contains(&volume.id) || self.state.zones.is_empty() {
+        let risk = FindingKey { kind: FindingKind::OneZone, subject: Subject::Volume(volume.id) };
+        if self.spared.contains(&volume.id)
+            || self.state.zones.is_empty()
+            || self.state.findings.accepted.contains(&risk)
+        {
             return;
         }
         let mut places = Vec::from_iter(self.replicas[&volume.id].clone());
@@ -285,15 +290,19 @@ impl<'a> Layout<'a> {
         let state = self.state;
         let gap = self.share(from) - self.share(to);
         let per_byte = 1.0 / self.sizes[from] as f64 + 1.0 / self.sizes[to] as f64;
+        let source = self.ledger.usable(from.0, from.1.as_deref()).ok();
+        // In a thin pool, the place with less booked may have more written.
+        let has_room = |size| {
+            let account = self.ledger.check(to.0, to.1.as_deref(), size, Origin::Cluster);
+            account
+                .is_ok_and(|account| source.is_none_or(|source| !account.would_be_worse_than(source, size)))
+        };
         let may_move = |id: &VolumeId| {
             let volume = &state.volumes[id];
             !self.replicas[id].contains_key(&to.0)
                 && !fixed.contains(id)
                 && self.mates(*id, from.0, to.0) <= self.mates(*id, from.0, from.0)
-                && self
-                    .ledger
-                    .check(to.0, to.1.as_deref(), Size::of(volume, self.facts), Origin::Cluster)
-                    .is_ok()
+                && has_room(Size::of(volume, self.facts))
                 && state.node_of_writer(volume) != Some(from.0)
                 && !self.memory.is_barred(*id, to.0, self.now)
         };

@@ -9,7 +9,7 @@ use super::facts::{Facts, Rooms};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::findings::{FindingKey, FindingKind, Subject};
 use crate::state::pools::{Backing, Location};
-use crate::state::{ClusterState, VolumeRecord};
+use crate::state::{ClusterState, Duty, NodeKind, VolumeRecord};
 
 /// The bytes of a place that stay free for the volumes that are there already: a twentieth, but at most 1 GiB.
 #[must_use]
@@ -89,6 +89,17 @@ impl Account {
     /// True if the first writes to a new replica of this size would fill the place.
     pub(super) fn is_tight(&self, size: Size) -> bool {
         self.free < size.whole.min(reserve(self.size)).into()
+    }
+
+    /// True if a replica of this size would take promised room, and leave less of this place free than of `other`.
+    pub(super) fn would_be_worse_than(&self, other: &Self, size: Size) -> bool {
+        let left = (self.free - i128::from(size.data)) as f64 / self.size as f64;
+        self.unpromised < size.whole.into() && left < other.free as f64 / other.size as f64
+    }
+
+    /// True if a replica of this size could not be written in full, and no operator has allowed that.
+    pub(super) fn is_small(&self, size: Size) -> bool {
+        !self.may_overbook && self.free < size.whole.into()
     }
 
     /// The bytes that the clients of new volumes can still write.
@@ -224,6 +235,19 @@ impl<'a> Ledger<'a> {
             return Err(Unfit::Unusable("it has no pool any more"));
         }
         if account.is_open { Ok(account) } else { Err(Unfit::Closed) }
+    }
+
+    /// A data node without a replica of the volume that does not answer, or cannot use a pool. That may pass.
+    pub(super) fn spare_out_of_order(&self, volume: &VolumeRecord) -> Option<NodeId> {
+        let nodes = self.state.nodes.values().filter(|node| node.kind == NodeKind::Data).map(|node| node.id);
+        nodes.filter(|node| volume.replica(*node).is_none()).find(|node| match self.nodes.get(node) {
+            // A drained node that is away reboots, unless it was emptied.
+            None => {
+                self.state.duties.get(node) != Some(&Duty::Leaving)
+                    && self.state.check_open(*node, None).is_ok()
+            }
+            Some(load) => self.state.does_full_part(*node) && load.places.iter().any(|(_, it)| it.is_err()),
+        })
     }
 
     /// The account of a place, if it can take a replica [L2, L5].

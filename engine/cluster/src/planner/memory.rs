@@ -82,6 +82,11 @@ pub(super) struct Memory {
 }
 
 impl Memory {
+    /// All replicas are in sync, so the next outage gets its full time.
+    pub(super) fn forget_stalls(&mut self) {
+        self.stalls.clear();
+    }
+
     /// Takes new facts in. Only the replicas in them keep their times.
     pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
         let before = std::mem::take(&mut self.stalls);

@@ -7,7 +7,7 @@
 //! outlook    a job's whole plan, and a dry run  members    which replica can go, and who takes over
 //! step       what the runner is asked to do     round      one decision while it is made
 //! repair     brings a volume to its wish        verdict    what becomes of a job
-//! capacity   the room that a platform is told
+//! capacity   the room that a platform is told   parting    what a node's removal will do
 //! imports, moving, nodes, services              the steps of each kind of job
 //! ```
 
@@ -21,6 +21,7 @@ mod memory;
 mod moving;
 mod nodes;
 mod outlook;
+mod parting;
 mod place;
 mod primaries;
 mod repair;
@@ -45,6 +46,7 @@ pub use self::memory::Obstacle;
 use self::memory::{Memory, Subject};
 use self::moving::Plan;
 pub use self::outlook::{Outlook, foresee};
+pub use self::parting::{check_heir_room, check_heir_services, successors};
 pub use self::place::{Choice, Demand, Failures, PoolChoice, place};
 use self::repair::Inspector;
 use self::round::Round;
@@ -105,9 +107,10 @@ impl Planner {
 
     /// The facts that [`Self::next`] needs; `None` if it would have nothing to decide.
     #[must_use]
-    pub fn needs(&self, state: &ClusterState) -> Option<Needs> {
+    pub fn needs(&mut self, state: &ClusterState) -> Option<Needs> {
         let mut volumes = self.differing(state, &Inspector::new(state));
         if volumes.is_empty() && self.jobs_of(state).is_empty() {
+            self.memory.forget_stalls();
             return None;
         }
         volumes.extend(self.watched.iter().filter(|id| state.volumes.contains_key(id)));

@@ -3,6 +3,7 @@
 use blkrepl_core::types::NodeId;
 
 use super::memory::Subject;
+use super::parting::awaited_spare;
 use super::round::{Round, Stand};
 use super::step::{Addition, Purpose, Step};
 use super::verdict::Verdict;
@@ -120,7 +121,7 @@ impl Round<'_> {
 
     /// The next step of a replica that no heir takes; `None` while too many others are on their way. A volume that
     /// keeps its copies first gets one elsewhere [L1]. Without a place for it, the replica goes, and the copy counts as
-    /// missing.
+    /// missing. But the second copy is not given up for a fault that may pass.
     fn take_off(&mut self, volume: &VolumeRecord, removal: &Removal, slots: &mut usize) -> Option<Stand> {
         let state = self.state;
         let node = removal.node;
@@ -134,6 +135,14 @@ impl Round<'_> {
                 match self.add_for(volume, Purpose::Move(node)) {
                     Stand::Held(_) => *slots += 1,
                     stand => return Some(stand),
+                }
+            }
+            if volume.replicas.len() == 2 && state.wish(volume).copies >= 2 {
+                let Some(ledger) = self.ledger() else {
+                    return Some(Stand::Acts(format!("volume {} looks for a place", volume.name)));
+                };
+                if let Some(refusal) = awaited_spare(ledger, volume) {
+                    return Some(Stand::Held(refusal.into()));
                 }
             }
         }

@@ -117,6 +117,8 @@ struct Candidate<'a> {
     account: Account,
     /// It is nearly full, or was emptied.
     is_last_resort: bool,
+    /// The whole volume does not fit into its free room, and no operator has allowed that.
+    is_small: bool,
     /// The position of its pool among those that the volume uses, and how often copies to it have failed.
     demerit: (usize, u32),
 }
@@ -125,10 +127,11 @@ struct Candidate<'a> {
 ///
 /// 1. the volume's own pool;
 /// 2. a node to which no copy has failed;
-/// 3. a zone with few of the volume's replicas;
-/// 4. a pool to a directory;
-/// 5. room that is not promised;
-/// 6. at equal room, a node with few replicas.
+/// 3. a place whose free room holds the whole volume;
+/// 4. a zone with few of the volume's replicas;
+/// 5. a pool to a directory;
+/// 6. room that is not promised;
+/// 7. at equal room, a node with few replicas.
 #[must_use]
 pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     let state = ledger.state;
@@ -139,18 +142,20 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     let mut fit = Vec::from_iter(free().filter_map(|node| candidate(ledger, demand, node).ok()));
     let mut taken = demand.staying.clone();
     let mut places = Vec::new();
-    let mut last_resorts = Vec::new();
+    let mut shortages = Vec::new();
     while places.len() < demand.count
         && let Some(at) = best(ledger, demand, &fit, &taken)
     {
         let chosen = fit.remove(at);
         taken.push(chosen.node);
-        last_resorts.push(chosen.is_last_resort);
+        shortages.push((chosen.is_last_resort, chosen.is_small));
         places.push((chosen.node, chosen.pool.map(String::from)));
     }
     let primaries = |node: &NodeId| ledger.nodes.get(node).map_or(0, |load| load.primaries);
-    let merit =
-        |at: &usize| (last_resorts[*at], demand.near != Some(places[*at].0), primaries(&places[*at].0));
+    let merit = |at: &usize| {
+        let (is_last_resort, is_small) = shortages[*at];
+        (is_last_resort, demand.near != Some(places[*at].0), is_small, primaries(&places[*at].0))
+    };
     let first = (0..places.len()).min_by_key(merit);
     if let Some(first) = first {
         places[..=first].rotate_right(1);
@@ -165,7 +170,14 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
 fn best(ledger: &Ledger<'_>, demand: &Demand<'_>, fit: &[Candidate<'_>], taken: &[NodeId]) -> Option<usize> {
     let class = |one: &Candidate<'_>| {
         let mates = ledger.state.zone_mates(one.node, taken.iter().copied());
-        (one.is_last_resort, demand.near != Some(one.node), one.demerit, mates, one.pool.is_none())
+        (
+            one.is_last_resort,
+            demand.near != Some(one.node),
+            one.demerit,
+            one.is_small,
+            mates,
+            one.pool.is_none(),
+        )
     };
     let classes = Vec::from_iter(fit.iter().map(class));
     let roomiest = (0..fit.len()).min_by_key(|at| (classes[*at], Reverse(fit[*at].account.unpromised)))?;
@@ -217,6 +229,7 @@ fn candidate<'a>(
         pool,
         account,
         is_last_resort: account.is_emptied || account.is_tight(demand.size),
+        is_small: account.is_small(demand.size),
         demerit: (strangeness, failures.map_or(0, |failures| failures.count)),
     })
 }

@@ -89,6 +89,24 @@ impl<'a> Inspector<'a> {
     }
 }
 
+/// The pool in which the cluster puts a new replica of a volume.
+pub(super) fn pool_for<'s>(
+    state: &'s ClusterState,
+    volume: &'s VolumeRecord,
+    purpose: Purpose,
+) -> PoolChoice<'s> {
+    let own = purpose.replaces().and_then(|node| state.pool_of(volume, node));
+    let used =
+        Vec::from_iter(own.into_iter().chain(volume.nodes().filter_map(|node| state.pool_of(volume, node))));
+    match (volume.wish.as_ref().and_then(|wish| wish.pool.as_deref()), purpose) {
+        _ if mutated(Mutation::L4) => PoolChoice::named_or_any(None),
+        (Some(pool), _) => PoolChoice::Named(pool),
+        (None, Purpose::Move(_)) => PoolChoice::only(own),
+        (None, Purpose::Missing) => PoolChoice::Like { needs_pool: !used.is_empty(), used },
+        (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },
+    }
+}
+
 impl Round<'_> {
     /// Takes the next step of a volume that differs from its wish, or notes what it waits for.
     pub(super) fn tend(&mut self, inspector: &Inspector<'_>, volume: &VolumeRecord) {
@@ -237,17 +255,7 @@ impl Round<'_> {
         let state = self.state;
         let wish = state.wish(volume);
         let leaving = purpose.replaces();
-        let own = leaving.and_then(|node| state.pool_of(volume, node));
-        let used = Vec::from_iter(
-            own.into_iter().chain(volume.nodes().filter_map(|node| state.pool_of(volume, node))),
-        );
-        let pool = match (wish.pool.as_deref(), purpose) {
-            _ if mutated(Mutation::L4) => PoolChoice::named_or_any(None),
-            (Some(pool), _) => PoolChoice::Named(pool),
-            (None, Purpose::Move(_)) => PoolChoice::only(own),
-            (None, Purpose::Missing) => PoolChoice::Like { needs_pool: !used.is_empty(), used },
-            (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },
-        };
+        let pool = pool_for(state, volume, purpose);
         let size = Size::of(volume, self.facts);
         let mut failures = self.memory.failures(volume.id, self.now);
         if let (Some(node), Purpose::Missing) = (wish.withdrawn, purpose) {
@@ -297,6 +305,9 @@ impl Round<'_> {
         let discards =
             self.removal_of(from).is_some_and(|removal| removal.is_lost || removal.discards_differing);
         let is_needless = is_rebuild && self.well(volume, &[to]) >= copies;
+        if self.would_strand(volume, replacement) {
+            return self.remove(volume, to, true);
+        }
         if volume.member(to).is_none() {
             if is_needless
                 || is_rebuild && self.is_well(volume, from)
@@ -333,11 +344,27 @@ impl Round<'_> {
         }
     }
 
+    /// True if a move would leave the volume only on drained nodes. The node of the new replica was drained after the
+    /// move had begun, and its operator takes it to be safe to stop. A node that a command has named is what was asked
+    /// for.
+    fn would_strand(&self, volume: &VolumeRecord, Replacement { from, to, is_rebuild }: Replacement) -> bool {
+        let is_named = self.removal_of(from).is_some_and(|removal| removal.heir.is_some());
+        !is_rebuild
+            && !is_named
+            && self.is_well(volume, from)
+            && volume.primary.is_some_and(|primary| primary.node != to)
+            && volume.nodes().all(|node| node == from || !self.state.does_full_part(node))
+    }
+
     /// True if an operator has named another node for the replica, after its copy had begun. A rebuild goes on while
-    /// its node answers, because the volume lacks a copy meanwhile.
+    /// its node answers, because the volume lacks a copy meanwhile. So does the move of a job that empties the
+    /// replica's place, because that job would begin the move again.
     fn misses_heir(&self, volume: &VolumeRecord, Replacement { from, to, is_rebuild }: Replacement) -> bool {
         let heir = self.removal_of(from).and_then(|removal| removal.heir.as_ref());
+        let mut tasks = self.state.jobs.moving().map(|job| &job.order.task);
+        let pool = self.state.pool_of(volume, from);
         heir.is_some_and(|heir| volume.replica(heir.node).is_none())
+            && !tasks.any(|task| !matches!(task, Task::Remove(_)) && task.empties(from, pool))
             && (!is_rebuild || self.condition(volume, to) == Some(&Condition::Away))
     }
 

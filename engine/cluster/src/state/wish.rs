@@ -99,7 +99,8 @@ impl ClusterState {
     }
 
     /// The name of the pools, if all replicas lie in pools of one name.
-    pub(crate) fn shared_pool(&self, volume: &VolumeRecord) -> Option<&str> {
+    #[must_use]
+    pub fn shared_pool(&self, volume: &VolumeRecord) -> Option<&str> {
         let mut pools = volume.nodes().map(|node| self.pool_of(volume, node));
         let first = pools.next()??;
         pools.all(|pool| pool == Some(first)).then_some(first)

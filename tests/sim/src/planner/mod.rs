@@ -122,12 +122,13 @@ mod tests {
     /// - a rebalance that went back and forth between two waits;
     /// - a step that a new limit had overtaken;
     /// - a move that was dropped, although a later one would have freed its room;
-    /// - a crowded zone whose nodes were all drained.
+    /// - a crowded zone whose nodes were all drained;
+    /// - a copy that one job began and another one undid, for ever.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
         for seed in [
             277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616, 9_702_194,
-            9_710_919,
+            9_710_919, 11_004_448,
         ] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }

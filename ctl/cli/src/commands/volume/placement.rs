@@ -6,7 +6,7 @@ use blkrepl_api::{Durability, NodePath, VolumeSpec, request};
 use blkrepl_host::args::durability;
 use clap::Args;
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct PlacementArgs {
     /// The file or disk for the replica of a node, in place of a pool. May be repeated.
     #[arg(long, value_name = "NODE:PATH")]

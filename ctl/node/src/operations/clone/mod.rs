@@ -10,6 +10,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::fill::{CopyJob, Fill};
 use blkrepl_cluster::life::LifeOp;
 use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
+use blkrepl_cluster::{ClusterState, NodeKind};
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 use blkrepl_snapshots::PointId;
 use blkrepl_transfer::{copy_of, member_id};
@@ -24,15 +25,15 @@ use super::{Operations, pools, snapshot};
 /// Creates a volume, which is a clone if the request names a source.
 pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeCreate) -> Result<Done, Refusal> {
     let Some(from) = &request.from else { return create::create(ops, request).await };
-    let (why, fill) = match with_job(ops, request, from).await {
+    let (why, fill, bytes) = match with_job(ops, request, from).await {
         Ok(wanted) => match create::create(ops, &wanted).await {
-            Err(why) if why.kind == RefusalKind::Exists => (why, wanted.fill),
+            Err(why) if why.kind == RefusalKind::Exists => (why, wanted.fill, wanted.fill_bytes),
             result => return result,
         },
-        Err(why) if why.kind == RefusalKind::NotFound => (why, None),
+        Err(why) if why.kind == RefusalKind::NotFound => (why, None, None),
         Err(why) => return Err(why),
     };
-    join(ops, request, from, fill).await?.ok_or(why)
+    join(ops, request, from, fill, bytes).await?.ok_or(why)
 }
 
 async fn with_job(
@@ -61,8 +62,11 @@ async fn with_job(
         )));
     }
     let blank = source.life.blank || job.point.is_some_and(|id| source.life.blank_snapshots.contains(&id));
+    let is_to_fill = |it: &VolumeRecord| it.unfinished().is_some() && it.copy_job().is_none();
     let fill_bytes = match request.fill_bytes {
-        None if state.volume_by_name(&request.volume).is_none() => data_of(ops, source, job.is_live).await,
+        None if state.volume_by_name(&request.volume).is_none_or(is_to_fill) => {
+            data_of(ops, source, job.is_live).await
+        }
         counted => counted,
     };
     let what = copy_of(from);
@@ -71,9 +75,20 @@ async fn with_job(
         size: request.size.max(size),
         blank,
         fill_bytes,
+        pool: request.pool.clone().or_else(|| inherited_pool(&state, source, request)),
         fill: Some(Fill { source: id, what, is_finished: false, before: None, job }),
         ..request.clone()
     })
+}
+
+/// The pool of the source, if the nodes that the copy needs have it.
+fn inherited_pool(state: &ClusterState, source: &VolumeRecord, request: &VolumeCreate) -> Option<String> {
+    let is_new = state.volume_by_name(&request.volume).is_none();
+    let pool = (is_new && request.disks.is_empty()).then(|| state.shared_pool(source))??;
+    let mut nodes = Vec::from_iter(state.nodes.values().filter(|node| node.kind == NodeKind::Data));
+    nodes.retain(|node| request.replicas.is_empty() || request.replicas.contains(&node.name));
+    let having = nodes.iter().filter(|node| state.pools.of(node.id).any(|(name, _)| name == pool)).count();
+    (having >= request.copies.map_or(nodes.len(), usize::from)).then(|| pool.into())
 }
 
 /// The bytes that a copy takes, by what the source's primary takes now. A snapshot may also have blocks in the snapshot
@@ -86,12 +101,14 @@ async fn data_of(ops: &Arc<Operations>, source: &VolumeRecord, is_live: bool) ->
 }
 
 /// Answers a repeated request, and begins a job again that was given up. `None` if another volume has the name.
-/// `new` is the fill that the request would have now. Of a source that is gone, only the name can be compared.
+/// `new` is the fill that the request would have now, with so many `bytes` of data. Of a source that is gone, only the
+/// name can be compared.
 async fn join(
     ops: &Arc<Operations>,
     wanted: &VolumeCreate,
     from: &str,
     new: Option<Fill>,
+    bytes: Option<u64>,
 ) -> Result<Option<Done>, Refusal> {
     let state = ops.state();
     let name = &wanted.volume;
@@ -105,6 +122,7 @@ async fn join(
     partial_status(ops, &[record.id]).await.volumes.iter().try_for_each(|view| wanted.check_same(view))?;
     if !fill.is_finished && record.copy_job().is_none() && !wanted.dry_run {
         check_unused(&ops.cluster, record, |_| false, LEAVING_TIMEOUT).await?;
+        room::claim_for(&ops.cluster, record, record.geometry.size(), bytes.unwrap_or(0)).await?;
         let fill = ClusterOp::SetFill { volume: record.id, unfinished: source, fill: new };
         ops.cluster
             .submit_together([fill].into_iter().chain(clone_job(&state, wanted, record.id)).collect())

@@ -20,8 +20,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     if record.id.to_string() != id {
         return Err(RefusalKind::NotFound.with(format!("volume {name} was deleted or renamed meanwhile")));
     }
-    // A command that cannot know how much data will come repeats its fill, in order to claim more room.
-    let only_claims = fill_bytes.is_some() && unfinished.is_some() && record.unfinished() == fill.as_ref();
+    // A command that learns late how much data will come repeats the volume's fill, in order to claim room.
+    let only_claims = fill_bytes.is_some() && record.fill == fill;
     // No client may write beside a fill, and no second command of a fill after its end.
     if !only_claims && (record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished))
     {

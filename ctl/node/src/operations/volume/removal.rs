@@ -110,7 +110,8 @@ fn flaws_of(all: &[VolumeView]) -> Option<String> {
         |view: &&VolumeView| view.replicas.iter().flat_map(|r| &r.checksums).any(|sums| sums.bad_blocks > 0);
     if let Some(name) = all.iter().find(has_bad).map(|view| &view.name) {
         return Some(format!(
-            "{name} has blocks that fail their checksum. `blkrepl volume verify {name}` heals them if a copy is right"
+            "{name} has blocks that fail their checksum. With all its replicas in sync, `blkrepl volume verify {name}` \
+             heals them if a copy is right; `blkrepl health` tells how to give them up"
         ));
     }
     let flawed = Vec::from_iter(all.iter().filter_map(|view| Some((&view.name, view.verify?.flaws()?))));

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{StorageKind, StorageView};
 use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::fill::Fill;
 use blkrepl_cluster::planner::reserve;
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
@@ -85,7 +86,8 @@ fn check_booking(
     let percent = limits.overbook_percent;
     Err(RefusalKind::NoRoom.with(format!(
         "the volumes in pool {pool} of {} would add up to {}, and its limit is {percent}% of {}. Choose another \
-         pool or node, or see `blkrepl pool set --help`",
+         pool or node, move a replica out of it with `blkrepl volume add-replica` and `remove-replica`, or see \
+         `blkrepl pool set --help`",
         state.node_label(node),
         bytes(booked()),
         bytes(pool_size)
@@ -124,7 +126,7 @@ pub(super) async fn release(cluster: &Arc<Cluster>, nodes: &[NodeId], volume: &s
 }
 
 /// As [`claim`], for each replica of an existing volume.
-pub(super) async fn claim_for(
+pub(crate) async fn claim_for(
     cluster: &Cluster,
     volume: &VolumeRecord,
     size: u64,
@@ -186,15 +188,22 @@ impl Handler<calls::ClaimRoom> for Operations {
         claims.retain(|name, claim| match here(name) {
             _ if *name == volume => false,
             Some((record, replica)) => {
-                replica.last_member.is_none() || record.unfinished().is_some() || unbooked(name, claim) > 0
+                let is_filled = |fill: &Fill| fill.job.as_ref().is_none_or(|job| job.failure.is_none());
+                replica.last_member.is_none()
+                    || record.unfinished().is_some_and(is_filled)
+                    || unbooked(name, claim) > 0
             }
             None => !claim.has_appeared && claim.since.elapsed() < PENDING_TIMEOUT,
         });
         let to_come = |name: &str, bytes: u64| bytes.saturating_sub(taken(name).unwrap_or(0));
-        let others = claims.iter().filter(|(_, claim)| claim.pool == pool);
+        let shares_room = |other: &Option<String>| {
+            let mut all = capacity.storage.iter().filter(|it| it.pool == *other && it.file_system.is_some());
+            *other == pool || all.any(|it| it.file_system == storage.file_system)
+        };
+        let others = claims.iter().filter(|(_, claim)| shares_room(&claim.pool));
         let claimed =
             others.fold(0, |sum: u64, (name, claim)| sum.saturating_add(to_come(name, claim.bytes)));
-        let has_others = capacity.places.iter().any(|(_, place)| place.pool == pool);
+        let has_others = capacity.places.iter().any(|(_, place)| shares_room(&place.pool));
         let spare = if has_others { reserve(room.size_bytes) } else { 0 };
         let left = room.free_bytes.saturating_sub(claimed).saturating_sub(spare);
         if let Some(name) = &pool {

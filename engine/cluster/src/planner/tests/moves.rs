@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::jobs::{Heir, Removal};
+use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
 
 const REBALANCE: Task = Task::Rebalance { only_primaries: false };
 
@@ -311,4 +312,119 @@ proptest! {
             prop_assert_eq!((volume.replicas.len(), used), (before.len(), possible));
         }
     }
+}
+
+#[test]
+fn a_place_that_cannot_hold_the_volume_comes_after_a_second_one_in_the_same_zone() {
+    let mut b = Bench::new("baa", []);
+    b.sizes.insert((node(0), None), 50 * MIB);
+    let size = Size { volume: 120 * MIB, whole: 120 * MIB, data: 0 };
+    let rooms = b.facts().rooms.unwrap();
+    let chosen = |count| {
+        let demand = Demand::of_new_volume(count, size, PoolChoice::named_or_any(None));
+        place(&Ledger::new(&b.c.state, &rooms), &demand).places.iter().position(|place| place.0 == node(0))
+    };
+    assert_eq!([2, 3].map(chosen), [None, Some(2)]);
+}
+
+#[test]
+fn a_move_to_a_node_that_is_drained_meanwhile_leaves_the_volume_where_it_was() {
+    let mut b = Bench::new("aa", [(8, vec![0])]);
+    b.begin(Task::EmptyNode { node: node(0), into: None });
+    while b.added.is_empty() && b.now < Duration::from_secs(9) {
+        b.run(1);
+    }
+    b.c.must(ClusterOp::SetDuty { node: node(1), duty: Some(crate::Duty::Drained) });
+    b.run(20);
+    assert_eq!((b.added.len(), b.members(), b.volume().replicas.len()), (1, vec![0], 1));
+}
+
+#[test]
+fn a_removal_keeps_the_second_copy_while_the_only_spare_is_away() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    b.wish(2, None);
+    let told = |b: &Bench| {
+        let facts = b.facts();
+        successors(&b.c.state, node(1), &[b.volume()], &facts, facts.rooms.as_ref().unwrap()).ok()
+    };
+    assert_eq!(told(&b), Some(vec![Ok(node(2))]));
+    b.ill.insert(node(2), Condition::Away);
+    assert_eq!(told(&b), None);
+    b.c.state.duties.insert(node(2), crate::Duty::Drained);
+    assert_eq!(told(&b), None, "it reboots");
+    b.c.state.duties.clear();
+    b.begin(Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir: None }));
+    b.run(30);
+    assert_eq!(b.members(), [0, 1]);
+    b.ill.clear();
+    for _ in 0..300 {
+        b.run(1);
+        assert!(b.members().len() >= 2);
+    }
+    assert_eq!(b.members(), [0, 2]);
+}
+
+#[test]
+fn an_heir_may_be_overbooked_only_if_it_has_no_volume_of_its_own() {
+    let check = |volumes: &[(u64, u64)]| {
+        let mut b = Bench::new("aa", volumes.iter().map(|(mib, at)| (*mib, vec![*at])));
+        b.add_pool("p", &[0, 1]);
+        for (id, (_, at)) in (V.0..).map(VolumeId).zip(volumes) {
+            let locations = BTreeMap::from_iter(location(Some("p".into())).map(|it| (node(*at), it)));
+            let placement =
+                crate::pools::Placement { home: format!("v{}", id.0), locations, reserved_by: None };
+            b.c.state.pools.placed.insert(id, placement);
+        }
+        b.sizes.insert((node(1), Some("p".into())), 200 * MIB);
+        let heir = Heir { node: node(1), as_file: false, pool: None, disks: Vec::new() };
+        let facts = b.facts();
+        check_heir_room(&b.c.state, node(0), &heir, &facts, facts.rooms.as_ref().unwrap())
+            .ok()
+            .map(|it| it.is_some())
+    };
+    assert_eq!(check(&[(100, 0), (100, 1)]), Some(false));
+    assert_eq!(check(&[(150, 0), (150, 0)]), Some(true));
+    assert_eq!(check(&[(150, 0), (100, 1)]), None);
+}
+
+#[test]
+fn a_second_outage_gets_the_full_time() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    b.restore_after(60);
+    for _ in 0..2 {
+        b.ill.insert(node(1), Condition::Away);
+        b.run(10);
+        b.ill.clear();
+        b.run(10);
+        b.now += Duration::from_secs(100);
+    }
+    assert!(b.added.is_empty(), "{:?}", b.added);
+}
+
+#[test]
+fn a_rebalance_leaves_a_volume_in_one_zone_if_that_is_accepted() {
+    let mut b = Bench::new("aab", [(8, vec![0, 1])]);
+    assert_eq!(b.foresee(&REBALANCE).moves.len(), 1);
+    let risk = FindingKey { kind: FindingKind::OneZone, subject: Subject::Volume(V) };
+    b.c.must(ClusterOp::Health(HealthOp::Accept { risk, accepted: true }));
+    assert!(b.foresee(&REBALANCE).moves.is_empty());
+}
+
+#[test]
+fn a_rebalance_moves_nothing_into_the_fuller_of_two_thin_pools() {
+    let b = Bench::new("aa", (0..4).map(|_| (8, vec![0])));
+    let mut state = b.c.state.clone();
+    state
+        .findings
+        .accepted
+        .insert(FindingKey { kind: FindingKind::Overfill, subject: Subject::Node(node(1)) });
+    let moves = |free_mib: u64| {
+        let mut facts = b.facts();
+        let room =
+            |free, promised| vec![(None, Ok(Room { size: 100 * MIB, free, promised, file_system: None }))];
+        facts.rooms =
+            Some([(node(0), room(50 * MIB, 32 * MIB)), (node(1), room(free_mib * MIB, 90 * MIB))].into());
+        foresee(&state, &REBALANCE, &facts, facts.rooms.as_ref().unwrap()).unwrap().moves.len()
+    };
+    assert_eq!((moves(80), moves(20)), (2, 0));
 }

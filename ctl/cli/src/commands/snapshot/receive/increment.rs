@@ -4,6 +4,8 @@
 //! *mark*: the bookmark `NAME.unfinished`. It shows the operator that the volume holds a mixture, and tells a repeated
 //! command that the changes within the stream's ranges are its own.
 
+use std::ops::Range;
+
 use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::size::bytes;
@@ -12,20 +14,42 @@ use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord, request};
 use blkrepl_core::wire::Run as Blocks;
 use blkrepl_snapshots::{ChangeSet, NAME_LEN_MAX, UNFINISHED_SUFFIX};
 use blkrepl_stream::{BLOCK_LEN, Base};
-use blkrepl_transfer::{VolumeWriter, points_of, retold, stream_id, wait_unused};
+use blkrepl_transfer::{
+    Comparer, GrowingClaim, Run, VolumeWriter, points_of, retold, stream_id, wait_unused,
+};
 
 use super::input::Input;
 use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
 
-pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> Result<Done> {
+pub(super) fn apply(
+    target: &Target<'_>,
+    base: &Base,
+    mut input: Input<'_>,
+    checks_room: bool,
+) -> Result<Done> {
     let Target { invocation, interrupt, volume, header, .. } = *target;
     // Refuse before a long stream is read, and look again afterwards.
     survey(target, base)?;
     let mut covered = ChangeSet::default();
     let blocks = |offset, len| Blocks { start: offset / BLOCK_LEN, count: len / BLOCK_LEN };
-    input.verify(|run| covered.insert(blocks(run.offset(), run.size()))).map_err(untouched)?;
+    let mut data = Vec::<Range<u64>>::new();
+    let see = |run: &Run| {
+        covered.insert(blocks(run.offset(), run.size()));
+        match data.last_mut() {
+            _ if !matches!(run, Run::Data { .. }) => {}
+            Some(last) if last.end == run.offset() => last.end = run.end(),
+            _ => data.push(run.offset()..run.end()),
+        }
+    };
+    input.verify(see).map_err(untouched)?;
     let (points, base) = survey(target, base)?;
+    if checks_room {
+        let present = Comparer::of_snapshot(invocation, volume, &base, interrupt).map_err(untouched)?;
+        let filled = data.into_iter().map(|range| present.holes_in(range)).sum();
+        GrowingClaim::check(invocation, volume, present.data_bytes(), filled)
+            .map_err(|why| untouched(why.into()))?;
+    }
     let mut writer = VolumeWriter::open(invocation, volume, interrupt).map_err(untouched)?;
     let mark = begin(target, &points, &base, &covered)?;
     let mut write = || -> Result<()> {

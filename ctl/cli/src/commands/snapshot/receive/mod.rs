@@ -100,7 +100,9 @@ impl SnapshotReceiveArgs {
                 target.done(format!("volume {} has the snapshot {name} already", self.volume))?
             }
             (None, Some(_)) if let Some(why) = unfinished => return Err(why.into()),
-            (None, Some(base)) => target.as_job(|| increment::apply(&target, base, input))?,
+            (None, Some(base)) => {
+                target.as_job(|| increment::apply(&target, base, input, !self.placement.no_room_check))?
+            }
             (None, None) => target.as_job(|| self.create(&target, input))?,
         };
         let received = Received { done: &done, name: &header.name, id: header.id };
