@@ -12,7 +12,7 @@ pub const TYPED: &[&str] = &[
     "pool add", "pool set", "pool empty", "pool remove", "node set", "node empty", "rebalance", "job cancel",
     "snapshot create", "snapshot delete", "snapshot rollback", "snapshot send", "snapshot receive", "snapshot schedule",
     "snapshot pin", "backup", "backup check", "backup pin", "backup delete", "backup forget", "restore",
-    "backup plan", "backup run", "backup require",
+    "backup choose", "backup plan", "backup run", "backup require",
     "mirror create", "mirror join", "mirror set", "mirror pause", "mirror resume", "mirror test", "mirror switch",
     "mirror takeover", "mirror follow", "mirror token", "mirror delete", "mirror verify",
     "service create", "service set", "service delete", "service start", "service stop",

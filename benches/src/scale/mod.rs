@@ -14,6 +14,7 @@
 //! dirty     memory and latency against how much a missing peer lacks
 //! volumes   creation, idle cost, status, failover and restart against the number of volumes
 //! planning  the leader's lease and idle cost in the largest cluster
+//! backups   a backup and a restore against the number of backups in the directory
 //! writers   CPU per write, with a volume for each writer and with one for all; 256 connections
 //! written   writes per second against the area that is written to
 //! fresh     first writes to sparse and to allocated files
@@ -22,6 +23,7 @@
 //! ```
 
 mod area;
+mod backups;
 pub(crate) mod bed;
 mod chart;
 mod crash;
@@ -70,12 +72,13 @@ pub struct ScaleOptions {
 type Part = fn(&ScaleOptions, &mut Report) -> Result<()>;
 
 /// All parts, in the order in which they run.
-const PARTS: [(&str, Part); 10] = [
+const PARTS: [(&str, Part); 11] = [
     ("size", size::measure),
     ("depth", depth::measure),
     ("dirty", dirty::measure),
     ("volumes", volumes::measure),
     ("planning", planning::measure),
+    ("backups", backups::measure),
     ("writers", writers::measure),
     ("written", written::measure),
     ("fresh", fresh::measure),

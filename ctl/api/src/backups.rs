@@ -5,12 +5,16 @@ mod series;
 use std::collections::BTreeMap;
 
 use blkrepl_cluster::mirrors::Role;
+use blkrepl_cluster::state::ancestry::MirrorPart;
+pub use blkrepl_cluster::state::ancestry::{Deed, Restored};
 use blkrepl_cluster::state::backups::Target;
-pub use blkrepl_cluster::state::backups::{Holding, TIMES_MAX, place_of};
-use blkrepl_cluster::{ClusterState, VolumeRecord};
+pub use blkrepl_cluster::state::backups::{Holding, OpenFork, Removal, TIMES_MAX, place_of};
+pub use blkrepl_cluster::state::protection::{Guard, Guards};
+use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::protection::is_in_future;
+use crate::snapshots::PointId;
 use crate::time::span;
 
 /// The backup of a plan may be late by at least so many seconds, which a change of node can take.
@@ -76,6 +80,77 @@ pub struct DatedBackup {
     pub age_s: u64,
 }
 
+/// Which backups of one directory a volume goes on from, as far as the cluster knows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct AncestryView {
+    /// The id of the volume.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// The id of the cluster.
+    pub site: String,
+    /// The last backups that were made of it in its present lineage, oldest first.
+    pub made: Vec<PointId>,
+    /// The finished restore that no backup has followed.
+    pub restored: Option<Restored>,
+    /// The ids of the volumes of this cluster that have had its name, and backups.
+    pub predecessors: Vec<String>,
+    /// Its part in its mirror, or else in the last one that it had.
+    pub mirror: Option<MirrorTerm>,
+    /// The era of the mirror's last takeover. The volume may lack what the backups of earlier eras hold.
+    pub takeover_era: Option<u64>,
+    /// The id of the mirror's other cluster, if that has told it.
+    pub far_site: Option<String>,
+    /// The last backups that the volume of that cluster goes on from.
+    pub far_backups: Vec<PointId>,
+    /// No backup is expected now: the volume is unfinished, or this site is not the source of its mirror.
+    pub is_suspended: bool,
+    /// Every release that may share the directory reads owners and branches.
+    pub may_record: bool,
+}
+
+/// One period in which a site is the source of a mirrored volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MirrorTerm {
+    /// The mirror's id and the volume's key, which are the same at both sites.
+    pub volume: String,
+    /// Rises with each switch and each takeover.
+    pub era: u64,
+}
+
+impl AncestryView {
+    /// What the cluster state says of a volume and the directory with this id.
+    pub fn of(state: &ClusterState, volume: &VolumeRecord, directory: &str) -> Self {
+        let ancestry = state.ancestry.get(&volume.id);
+        let is_filled = |restored: &&Restored| {
+            volume.fill.as_ref().is_some_and(|fill| fill.is_finished && fill.source == restored.source)
+        };
+        let mirror = state.mirror_of(volume.id).map(|(_, mirror)| mirror);
+        let part = mirror.and_then(|mirror| MirrorPart::all(mirror).find(|(id, _)| *id == volume.id));
+        let part = part.map(|(_, part)| part).or_else(|| ancestry?.former_part.clone());
+        let far = mirror.and_then(|mirror| mirror.roster.far.as_ref());
+        Self {
+            id: volume.id.to_string(),
+            name: volume.name.clone(),
+            site: state.cluster.map(|id| id.to_string()).unwrap_or_default(),
+            made: ancestry.map(|it| it.made(directory, volume.lineage).to_vec()).unwrap_or_default(),
+            restored: ancestry
+                .and_then(|it| it.restored(directory, volume.lineage))
+                .filter(is_filled)
+                .cloned(),
+            predecessors: state.protection.predecessors(&volume.name).map(|id| id.to_string()).collect(),
+            mirror: part.as_ref().map(|part| MirrorTerm { volume: part.volume.clone(), era: part.era }),
+            takeover_era: part.as_ref().and_then(|part| part.takeover_era),
+            far_backups: part.as_ref().map(|part| part.far_backups.clone()).unwrap_or_default(),
+            far_site: part.and_then(|part| part.far_site),
+            is_suspended: is_suspended(state, volume),
+            may_record: state.level >= Level::BRANCHES && far.is_none_or(|far| far.site.is_some()),
+        }
+    }
+}
+
 /// True while no backup of a volume can be made, and none is expected.
 pub fn is_suspended(state: &ClusterState, volume: &VolumeRecord) -> bool {
     volume.unfinished().is_some()
@@ -108,7 +183,8 @@ impl BackupStatus {
         (!all.is_empty()).then(|| Self::sum(all.into_iter().map(status).collect()))
     }
 
-    pub(crate) fn sum(targets: Vec<TargetStatus>) -> Self {
+    /// The status of a volume with these targets.
+    pub fn sum(targets: Vec<TargetStatus>) -> Self {
         let all = || targets.iter().map(|target| &target.runs);
         let failed = all().max_by_key(|runs| runs.failed.as_ref().map(|run| run.time));
         let runs = BackupRuns {
@@ -132,6 +208,9 @@ impl BackupStatus {
         if let Some(failed) = &self.runs.failed {
             line += &format!("; an attempt failed {} ago", span(failed.age_s));
         }
+        if self.targets.iter().any(|target| target.holding.fork.is_some()) {
+            line += "; the backups have forked";
+        }
         if self.is_damaged() {
             line += "; backups are damaged";
         }
@@ -154,14 +233,11 @@ impl BackupStatus {
 }
 
 impl TargetStatus {
-    pub(crate) fn of(
-        place: String,
-        plan: Option<String>,
-        target: Target,
-        is_suspended: bool,
-        now: u64,
-    ) -> Self {
-        let Target { holding, failed, interval_s, .. } = target;
+    /// The status of one target on record, at the time `now`.
+    pub fn of(place: String, plan: Option<String>, target: Target, is_suspended: bool, now: u64) -> Self {
+        let Target { mut holding, failed, interval_s, .. } = target;
+        // The next run of the rule removes these backups, or the rule is no longer in use.
+        holding.removal.take_if(|removal| removal.time <= now);
         let dated = |time| DatedBackup { place: place.clone(), time, age_s: now.saturating_sub(time) };
         let last = holding.times.last().copied();
         let failed = if is_suspended { None } else { failed };

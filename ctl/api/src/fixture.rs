@@ -183,6 +183,7 @@ pub fn sample() -> VolumeView {
         snapshots: None,
         schedule: None,
         backup: None,
+        lost_protection: Default::default(),
         labels: Default::default(),
         name: "vol0".into(),
         id: "0".repeat(32),
@@ -213,6 +214,7 @@ pub fn sample() -> VolumeView {
             ReplicaView {
                 checksums: None,
                 write_trouble: None,
+                is_blank: false,
                 node: "n1".into(),
                 role: Role::Secondary,
                 state: ReplicaState::Resyncing,
@@ -238,6 +240,7 @@ pub fn sample() -> VolumeView {
             ReplicaView {
                 checksums: None,
                 write_trouble: None,
+                is_blank: false,
                 node: "n2".into(),
                 role: Role::Primary,
                 state: ReplicaState::InSync,

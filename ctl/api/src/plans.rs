@@ -18,6 +18,8 @@ use crate::time::{exact_span, parse_period, span};
 
 /// Most files in a chain of backups. The next backup after that is a full image.
 pub const CHAIN_MAX: usize = 64;
+/// The seconds for which a changed rule spares the backups that the former rule keeps.
+pub const GRACE_S: u64 = 86_400;
 
 /// What an operator asks of a plan. Exactly one of `service`, `volumes` and `labels` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +42,14 @@ pub struct PlanSpec {
 pub(crate) fn strictly<'de, D: Deserializer<'de>>(from: D) -> Result<PlanSpec, D::Error> {
     let given = Value::deserialize(from)?;
     let spec = PlanSpec::deserialize(&given).map_err(D::Error::custom)?;
-    let view = PlanView { name: String::new(), spec, mark: String::new(), groups: Vec::new(), trouble: None };
+    let view = PlanView {
+        name: String::new(),
+        spec,
+        mark: String::new(),
+        groups: Vec::new(),
+        trouble: None,
+        consent: None,
+    };
     let known = serde_json::to_value(&view).map_err(D::Error::custom)?;
     match given.as_object().into_iter().flat_map(Map::keys).find(|field| known.get(field).is_none()) {
         Some(field) => Err(D::Error::custom(format!("unknown field `{field}` in `plan`"))),
@@ -63,6 +72,9 @@ pub struct PlanView {
     pub groups: Vec<GroupView>,
     /// Why no node could work on the plan at its last turn.
     pub trouble: Option<String>,
+    /// When an operator has agreed that the present rule removes backups at once, in seconds since 1970.
+    #[serde(default)]
+    pub consent: Option<u64>,
 }
 
 /// Volumes that a plan backs up at one instant, to one directory.
@@ -91,11 +103,16 @@ impl PlanSpec {
     pub fn of(state: &ClusterState, plan: &BackupPlan) -> Self {
         let names = plan.volumes.iter().filter_map(|id| Some(state.volumes.get(id)?.name.clone()));
         let volumes = if plan.service.is_none() { names.collect() } else { Default::default() };
+        let freeze = plan.settings.freeze && crate::schedules::can_freeze(state, &volumes);
         Self {
             service: plan.service.clone(),
             volumes,
             labels: plan.labels.clone(),
-            settings: PlanSettings { full_every_s: plan.settings.full_every(), ..plan.settings.clone() },
+            settings: PlanSettings {
+                full_every_s: plan.settings.full_every(),
+                freeze,
+                ..plan.settings.clone()
+            },
         }
     }
 
@@ -243,7 +260,14 @@ impl PlanView {
             mark: plan.mark.clone(),
             groups: groups.collect(),
             trouble,
+            consent: plan.consent,
         }
+    }
+
+    /// Whether an operator has lately agreed to what the rule removes. A cluster that has gone back in time may have an
+    /// old consent, to a rule that was changed since.
+    pub fn has_consent(&self, now: u64) -> bool {
+        self.consent.is_some_and(|time| time.abs_diff(now) < GRACE_S)
     }
 
     /// The groups that can be backed up now.
@@ -292,6 +316,15 @@ mod tests {
         {
             assert_eq!(check(text, interval), Ok(()), "{text}");
         }
+    }
+
+    #[test]
+    fn a_plan_whose_service_is_gone_is_listed_as_one_that_can_be_made_again() {
+        let state = blkrepl_cluster::fixture::Cluster::pair().state;
+        let settings = PlanSettings { freeze: true, ..Default::default() };
+        let plan =
+            BackupPlan { volumes: state.volumes.keys().copied().collect(), settings, ..Default::default() };
+        assert!(!PlanSpec::of(&state, &plan).settings.freeze);
     }
 
     #[test]

@@ -249,6 +249,7 @@ prop_compose! {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
             intent_regions, intent_hits, intent_misses, traffic: None, place: None, checksums: None, failure,
             write_trouble: None,
+is_blank: false,
         }
     }
 }
@@ -272,6 +273,7 @@ prop_compose! {
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None,
             options: OptionsView { sharing, ..Default::default() },
             snapshots: None, schedule: None, backup: None, checksums: false, labels: Default::default(),
+            lost_protection: Default::default(),
         }
     }
 }

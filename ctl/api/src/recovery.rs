@@ -9,11 +9,12 @@ use serde::Serialize;
 
 use crate::backups::TargetStatus;
 use crate::health::{Severity, is_standby, listed, mirror_of, quoted};
+use crate::mirrors::MirrorRole;
 use crate::protection::{DatedPoint, is_in_future};
 use crate::table::table;
 use crate::time::span;
 use crate::verify::date;
-use crate::{StatusView, VolumeView, when, word};
+use crate::{ReplicaState, ReplicaView, StatusView, VolumeView, when, word};
 
 /// The answers for one service, or one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -103,10 +104,21 @@ impl Recovery {
 
     /// The answers for a volume, or for its service, because one volume alone may be of no use.
     pub fn of_volume(status: &StatusView, name: &str) -> Option<Self> {
-        status.volume(name).filter(|volume| volume.life.retired.is_none())?;
+        let volume = status.volume(name).filter(|volume| volume.life.retired.is_none())?;
         match status.services.iter().find(|service| service.volumes.iter().any(|used| used == name)) {
             Some(service) => Self::of_service(status, &service.name),
-            None => Some(Self::of(status, "volume", name, &[status.volume(name)?])),
+            None => {
+                let mut one = Self::of(status, "volume", name, &[volume]);
+                let lost = if way_back(status, volume).is_some() { " --lost" } else { "" };
+                let answers = [&mut one.data_ruined, &mut one.site_lost].map(|answer| answer.point.as_mut());
+                for point in one.points.iter_mut().chain(answers.into_iter().flatten()) {
+                    if point.kind == Keeper::Backup {
+                        let all = backed_up_with(status, volume, &point.name, point.time);
+                        point.command = restore_command(&point.name, &all, point.time) + lost;
+                    }
+                }
+                Some(one)
+            }
         }
     }
 
@@ -120,6 +132,10 @@ impl Recovery {
         }
         points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target)));
         points.extend(mirrored(status, volumes));
+        if volumes.iter().any(|volume| way_back(status, volume).is_some()) {
+            let backups = points.iter_mut().filter(|point| point.kind == Keeper::Backup);
+            backups.for_each(|point| point.command += " --lost");
+        }
         points.sort_by_key(|point| Reverse(point.time));
         let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
         let data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
@@ -176,6 +192,45 @@ impl Recovery {
         }
         text
     }
+}
+
+/// True if each replica of the volume has failed or is blank, or its node does not answer.
+pub fn is_lost(status: &StatusView, volume: &VolumeView) -> bool {
+    let is_away =
+        |replica: &ReplicaView| status.nodes.iter().any(|it| it.name == replica.node && !it.reachable);
+    let is_lost =
+        |replica: &ReplicaView| replica.state == ReplicaState::Failed || replica.is_blank || is_away(replica);
+    !volume.serving && volume.replicas.iter().all(is_lost)
+}
+
+/// How a volume of which no copy is left gets its data back; `None` if a replica runs, or nothing can be committed.
+pub fn way_back(status: &StatusView, volume: &VolumeView) -> Option<String> {
+    let has_level = status.feature_level >= blkrepl_cluster::Level::BRANCHES.into();
+    let is_source = mirror_of(status, &volume.name).is_none_or(|mirror| mirror.role == MirrorRole::Source);
+    if !has_level || !is_source || status.leader.is_none() || !is_lost(status, volume) {
+        return None;
+    }
+    let newest =
+        volume.targets().iter().filter_map(|target| target.runs.last.as_ref()).max_by_key(|run| run.time)?;
+    Some(format!(
+        "if no copy comes back, `blkrepl restore --from {} --volume {} --at {} --in-place --lost`",
+        quoted(&newest.place),
+        backed_up_with(status, volume, &newest.place, newest.time),
+        date(newest.time)
+    ))
+}
+
+/// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.
+fn backed_up_with(status: &StatusView, volume: &VolumeView, place: &str, time: u64) -> String {
+    let user = status.services.iter().find(|service| service.volumes.contains(&volume.name));
+    let belongs = |other: &&VolumeView| {
+        let is_used = user.is_some_and(|user| user.volumes.contains(&other.name));
+        let has_it = |it: &TargetStatus| {
+            it.place == place && it.holding.times.contains(&time) && (is_used || it.plan.is_some())
+        };
+        other.id == volume.id || other.targets().iter().any(has_it)
+    };
+    Vec::from_iter(status.volumes.iter().filter(belongs).map(|it| &*it.name)).join(",")
 }
 
 /// The answers of several as a table.
@@ -291,13 +346,17 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
         },
         is_elsewhere: !target.holding.is_local,
         is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
-        command: format!(
-            "blkrepl restore --from {} --volume {names} --at {} --exactly --in-place",
-            quoted(&target.place),
-            date(time)
-        ),
+        command: restore_command(&target.place, &names, time),
     };
     target.holding.times.iter().copied().filter(is_common).map(point).collect()
+}
+
+fn restore_command(place: &str, names: &str, time: u64) -> String {
+    format!(
+        "blkrepl restore --from {} --volume {names} --at {} --exactly --in-place",
+        quoted(place),
+        date(time)
+    )
 }
 
 fn mirrored(status: &StatusView, volumes: &[&VolumeView]) -> Option<RestorePoint> {
@@ -326,7 +385,6 @@ mod tests {
     use super::*;
     use crate::fixture::{cluster, mirror, protect};
     use crate::health::{FindingKind, samples};
-    use crate::mirrors::MirrorRole;
 
     fn cells(status: &StatusView) -> String {
         let one = Recovery::of_volume(status, "v00").unwrap();
@@ -351,6 +409,21 @@ mod tests {
         status.volumes[0].snapshots = None;
         status.volumes[0].backup.as_mut().unwrap().targets[0].holding.is_local = true;
         assert_eq!(cells(&status), format!("false | goes on | {backup} | all is lost"));
+    }
+
+    #[test]
+    fn the_volumes_of_one_plan_are_restored_together() {
+        let mut status = cluster(2);
+        status.volumes.iter_mut().for_each(protect);
+        let command =
+            |status: &StatusView| Recovery::of_volume(status, "v01").unwrap().points.pop().unwrap().command;
+        for volume in &mut status.volumes {
+            volume.snapshots = None;
+            volume.backup.as_mut().unwrap().targets[0].plan = Some("both".into());
+        }
+        assert!(command(&status).contains(" --volume v00,v01 "), "{}", command(&status));
+        status.volumes[0].backup.as_mut().unwrap().targets[0].place = "/other".into();
+        assert!(command(&status).contains(" --volume v01 "));
     }
 
     #[test]

@@ -29,13 +29,19 @@ impl ScheduleView {
             service: schedule.service.clone(),
             volumes: state.scheduled_names(schedule),
             keep: schedule.keep.clone(),
-            freeze: schedule.freeze,
+            freeze: schedule.freeze && can_freeze(state, &state.scheduled_names(schedule)),
             since: schedule.since,
         });
         let mut all: Vec<_> = views.collect();
         all.sort_by(|a, b| a.volumes.cmp(&b.volumes));
         all
     }
+}
+
+/// Whether services use all these volumes. A schedule or a plan outlives its service, but freezes nothing then.
+pub(crate) fn can_freeze<'a>(state: &ClusterState, names: impl IntoIterator<Item = &'a String>) -> bool {
+    let used = || state.services.by_name.values().flat_map(|service| &service.spec.volumes);
+    names.into_iter().all(|name| used().any(|used| used.name == *name))
 }
 
 /// The schedules as a table.

@@ -248,6 +248,9 @@ pub struct VolumeView {
     /// Its backups; absent if none is on record or planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// What has protected its predecessor, or the far site's volume, and does not protect it; absent if nothing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lost_protection: crate::backups::Guards,
     /// Its labels.
     #[serde(default)]
     pub labels: blkrepl_cluster::labels::Labels,
@@ -306,6 +309,9 @@ pub struct ReplicaView {
     /// The disk error for which this primary has refused a write within the last 15 s, or makes writes wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_trouble: Option<String>,
+    /// Its files are new, and have got no data yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blank: bool,
     /// Why it failed.
     pub failure: Option<String>,
 }

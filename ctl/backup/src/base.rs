@@ -6,13 +6,14 @@
 
 use std::ops::Range;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use blkrepl_api::plans::CHAIN_MAX;
 use blkrepl_api::snapshots::{PointId, dated_name};
 
 use crate::check::adopt;
-use crate::directory::{Directory, Mark};
+use crate::directory::Directory;
 use crate::layers::Piece;
+use crate::listing::Mark;
 use crate::manifest::{Image, Manifest};
 use crate::sums::Sums;
 use crate::{Damage, judged};
@@ -21,6 +22,8 @@ use crate::{Damage, judged};
 const PERIODS: [u64; 3] = [86_400, 3600, 600];
 /// A period counts only if it has at least so many backups.
 const PERIOD_BACKUPS_MIN: u64 = 4;
+/// The most files in a chain while there is no room for a full image. A restore has a file open for each.
+const CHAIN_WITHOUT_ROOM_MAX: usize = 8 * CHAIN_MAX;
 
 /// When an image is to be full although an increment is possible.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +32,8 @@ pub struct Wish {
     pub is_full: bool,
     /// Once the last full image is so many seconds old.
     pub full_every_s: Option<u64>,
+    /// The bytes that the image may take, if that is known. A full image that is due, but larger, is put off.
+    pub room: Option<u64>,
 }
 
 /// Why an image does not rest on the previous backup. The times are those of that backup.
@@ -50,6 +55,8 @@ pub enum Obstacle {
     LongChain(usize),
     /// [`Wish::full_every_s`] has passed since the full image of this time.
     OldChain(u64),
+    /// It does rest on that backup, because there is no room for the full image of this length that is due.
+    NoRoom(u64),
 }
 
 /// What is to be written of one volume.
@@ -71,52 +78,40 @@ impl Plan {
         has_bookmark: impl Fn(PointId) -> bool,
     ) -> Result<Self> {
         let stem = format!("{}@{}", image.volume, dated_name(image.time));
-        let manifest = directory.manifest().clone();
+        let manifest = directory.present_manifest();
         image.file = format!("{stem}.qcow2");
         if !directory.is_free(&image.file) {
             image.file = format!("{stem}-{:08x}.qcow2", image.id.0 >> 96);
         }
-        let mut why = wish.is_full.then_some(Obstacle::Wished);
-        let is_alike =
-            |old: &&Image| old.kept && (old.volume_id == image.volume_id || old.volume == image.volume);
-        if !wish.is_full {
-            for previous in manifest.images.iter().rev().filter(is_alike) {
-                let obstacle = if previous.volume_id != image.volume_id {
-                    Obstacle::OtherVolume(previous.time)
-                } else if !has_bookmark(previous.id) {
-                    Obstacle::NoBookmark(previous.time)
-                } else if previous.size > image.size {
-                    Obstacle::WasLarger(previous.time, previous.size)
-                } else {
-                    let chain = manifest.chain(previous);
-                    let base = &chain[..=place_of_base(&chain, &image, &has_bookmark)];
-                    // A timer that fires a little earlier than last time still counts.
-                    let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
-                    if base.len() >= CHAIN_MAX || wish.full_every_s.is_some_and(|every| age >= every) {
-                        let is_long = base.len() >= CHAIN_MAX;
-                        why = Some(if is_long {
-                            Obstacle::LongChain(base.len())
-                        } else {
-                            Obstacle::OldChain(chain[0].time)
-                        });
-                        break;
-                    }
-                    match judged(open(directory, base))? {
-                        Ok(below) => return Ok(Self::on(image, below, why)),
-                        Err(damage) => Obstacle::Damaged(previous.time, damage),
-                    }
-                };
-                why.get_or_insert(obstacle);
-            }
-        }
-        Ok(Self::on(image, Vec::new(), why.or(Some(Obstacle::IsFirst))))
-    }
-
-    fn on(mut image: Image, below: Vec<(Image, Sums)>, why: Option<Obstacle>) -> Self {
+        let (below, why) =
+            choose(&manifest, &image, wish, has_bookmark, |chain| judged(open(directory, chain)))?;
+        let below = below.unwrap_or_default();
         let base = below.last().map(|(base, _)| base);
         image.base = base.map(|base| base.file.clone());
         image.hash = base.map(|base| base.hash).unwrap_or_default();
-        Self { image, below, why }
+        image.puts_off_full = matches!(why, Some(Obstacle::NoRoom(_)));
+        Ok(Self { image, below, why })
+    }
+
+    /// If the image is a full one that could be put off: about how long it will be.
+    pub fn due_bytes(&self, manifest: &Manifest) -> Option<u64> {
+        let is_due = matches!(self.why, Some(Obstacle::LongChain(_) | Obstacle::OldChain(_)));
+        let last =
+            manifest.images.iter().rfind(|last| last.kept && last.volume_id == self.image.volume_id)?;
+        is_due.then(|| full_bytes(manifest, last))
+    }
+
+    /// About how much of a full image the data of the base would take: of each file, the share that is not replaced.
+    pub(crate) fn base_bytes(&self) -> u64 {
+        let mut live = vec![0; self.below.len()];
+        for Piece { range, layer } in self.data_below(0..self.image.size) {
+            live[layer] += u128::from(range.end - range.start);
+        }
+        let share = |((image, sums), live): (&(Image, Sums), u128)| {
+            let all = sums.data().map(|range| u128::from(range.end - range.start)).sum::<u128>();
+            (u128::from(image.file_bytes) * live).checked_div(all).unwrap_or(0) as u64
+        };
+        self.below.iter().zip(live).map(share).fold(0, u64::saturating_add)
     }
 
     /// The data of the base within `bounds`. A file is asked only for the blocks that the files above it lack.
@@ -146,9 +141,62 @@ impl Plan {
     }
 }
 
+/// About how long a full image with the content of `image` is.
+pub(crate) fn full_bytes(manifest: &Manifest, image: &Image) -> u64 {
+    let first = || manifest.chain(image).first().map_or(0, |full| full.file_bytes);
+    if image.full_bytes > 0 { image.full_bytes } else { first() }
+}
+
+/// The chain that `image` rests on, as `open` gives it, and why that does not end with the previous backup. Pure, apart
+/// from `open`.
+pub(crate) fn choose<T>(
+    manifest: &Manifest,
+    image: &Image,
+    wish: Wish,
+    has_bookmark: impl Fn(PointId) -> bool,
+    mut open: impl FnMut(&[&Image]) -> Result<Result<T, Damage>>,
+) -> Result<(Option<T>, Option<Obstacle>)> {
+    if wish.is_full {
+        return Ok((None, Some(Obstacle::Wished)));
+    }
+    let mut why = None;
+    let is_alike =
+        |old: &&Image| old.kept && (old.volume_id == image.volume_id || old.volume == image.volume);
+    for previous in manifest.images.iter().rev().filter(is_alike) {
+        let obstacle = if previous.volume_id != image.volume_id {
+            Obstacle::OtherVolume(previous.time)
+        } else if !has_bookmark(previous.id) {
+            Obstacle::NoBookmark(previous.time)
+        } else if previous.size > image.size {
+            Obstacle::WasLarger(previous.time, previous.size)
+        } else {
+            let chain = manifest.chain(previous);
+            let base = &chain[..=place_of_base(&chain, image, &has_bookmark)];
+            // A timer that fires a little earlier than last time still counts.
+            let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
+            let is_old = wish.full_every_s.is_some_and(|every| age >= every);
+            let long = (base.len() >= CHAIN_MAX).then_some(Obstacle::LongChain(base.len()));
+            let due = long.or(is_old.then_some(Obstacle::OldChain(chain[0].time)));
+            let needed = full_bytes(manifest, previous);
+            if due.is_some()
+                && (wish.room.is_none_or(|room| needed <= room) || base.len() >= CHAIN_WITHOUT_ROOM_MAX)
+            {
+                return Ok((None, due));
+            }
+            match open(base)? {
+                Ok(below) => return Ok((Some(below), due.map(|_| Obstacle::NoRoom(needed)).or(why))),
+                Err(damage) => Obstacle::Damaged(previous.time, damage),
+            }
+        };
+        why.get_or_insert(obstacle);
+    }
+    Ok((None, why.or(Some(Obstacle::IsFirst))))
+}
+
 /// The sums of a chain that is not known to be damaged.
 fn open(directory: &mut Directory, chain: &[&Image]) -> Result<Vec<(Image, Sums)>> {
     for image in chain {
+        ensure!(!image.lacks_hash, Damage(format!("the hash of {} is lost", image.file)));
         directory.check_length(image)?;
         if let Some(mark) = directory.mark_of(image) {
             bail!(Damage(mark.sentence(image)));

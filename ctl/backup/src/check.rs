@@ -2,7 +2,7 @@
 //!
 //! A file that has its hash is what was proven when it was written. Only other files are examined block by block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::rc::Rc;
 
@@ -10,15 +10,16 @@ use anyhow::{Result, ensure};
 use blkrepl_host::console;
 use blkrepl_host::errors::chain;
 
-use crate::directory::{Directory, Mark};
+use crate::directory::Directory;
 use crate::hash::ContentHash;
 use crate::layers::Layers;
+use crate::listing::Mark;
 use crate::manifest::Image;
 use crate::ranges::Ranges;
 use crate::read::{Loss, wrong_content};
 use crate::scan::{compute_sums, wrong_blocks};
 use crate::sums::Sums;
-use crate::{Damage, judged, qemu};
+use crate::{Damage, judged, labels, qemu};
 
 /// The result of a check.
 #[derive(Debug, Default)]
@@ -29,13 +30,25 @@ pub struct Findings {
     pub files: Vec<String>,
 }
 
-/// Checks all backups, and notes the result for later commands. Notes nothing if it cannot look at a file.
+/// Checks all backups, and notes the result for later commands. Notes nothing if it cannot look at a file. Backups may
+/// be made and pruned meanwhile.
 pub fn check(directory: &Directory) -> Result<Findings> {
     let mut checker = Checker::new(directory);
-    let images = directory.manifest().needed();
-    images.iter().try_for_each(|image| checker.add(image))?;
+    let mut images = directory.manifest().needed();
+    let mut needed = None;
+    for image in &images {
+        if is_among(&needed, image)
+            && let Err(error) = checker.add(image)
+        {
+            needed = needed_now(directory)?;
+            if is_among(&needed, image) {
+                return Err(error);
+            }
+        }
+    }
     // A file that a writer has pruned meanwhile looks like a lost one.
-    directory.check_current()?;
+    needed = needed_now(directory)?;
+    images.retain(|image| is_among(&needed, image));
     let mut findings = Findings { files: Vec::from_iter(directory.manifest_damage()), ..Findings::default() };
     for image in images {
         let Verdict { loss, damage, .. } = checker.verdicts.remove(&*image.file).unwrap_or_default();
@@ -43,10 +56,32 @@ pub fn check(directory: &Directory) -> Result<Findings> {
         if let Err(error) = directory.mark(image, mark) {
             console::err(format_args!("the next backup will not know this result: {}", chain(&error)));
         }
+        let _read_only = labels::mend(directory, image);
         findings.files.extend(damage);
         findings.losses.extend(loss.map(|loss| (image.file.clone(), loss)));
     }
     Ok(findings)
+}
+
+/// The files that backups need, each with its base; `None` if no other command has changed the manifest.
+type Needed = Option<BTreeSet<(String, Option<String>)>>;
+
+fn needed_now(directory: &Directory) -> Result<Needed> {
+    if directory.check_current().is_ok() {
+        return Ok(None);
+    }
+    let now = directory.anew()?;
+    // Release 0.4.0 changes files when it prunes.
+    if now.manifest().is_old() || now.manifest().id != directory.manifest().id {
+        directory.check_current()?;
+    }
+    Ok(Some(
+        now.manifest().needed().into_iter().map(|image| (image.file.clone(), image.base.clone())).collect(),
+    ))
+}
+
+fn is_among(needed: &Needed, image: &Image) -> bool {
+    needed.as_ref().is_none_or(|all| all.contains(&(image.file.clone(), image.base.clone())))
 }
 
 /// Gives sums and a hash to the files of a chain that an earlier release has written, so that an increment can rest on
@@ -161,7 +196,7 @@ impl<'d> Checker<'d> {
                         blocks,
                         is_unlocated: verdict.is_unopened,
                     });
-                } else if verdict.is_unvouched && self.hash_of(image)? != image.hash {
+                } else if verdict.is_unvouched && !image.lacks_hash && self.hash_of(image)? != image.hash {
                     verdict.loss =
                         Some(verdict.damage.clone().map_or_else(|| Loss::wrong_hash(image), Loss::unlocated));
                 }

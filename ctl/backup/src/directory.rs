@@ -1,79 +1,65 @@
 //! A directory of backups on disk: its lock, its manifest, and the names of its files.
 //!
-//! The lock only makes commands wait for each other. A share can lose it, so no change relies on it.
+//! The lock only makes writers wait for each other. A share can lose it, so no change relies on it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_api::RefusalKind;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_host::{console, mounts};
 use blkrepl_transfer::go_on;
 
-use crate::Damage;
 use crate::hash::ContentHash;
-use crate::manifest::{Backup, Format, Image, Manifest};
+use crate::listing::{Faults, Listing, Mark, Surroundings};
+use crate::manifest::{Format, Image, Manifest};
 use crate::manifest_files::{COPY, Draft, FIRST, Loaded, ManifestFiles};
+use crate::room::{self, is_full};
 use crate::sums::Sums;
+use crate::{Damage, labels};
 
-const IMAGE_ENDING: &str = ".qcow2";
+pub(crate) const IMAGE_ENDING: &str = ".qcow2";
 const CHECKED: &str = "last-check";
 const LOCK: &str = "lock";
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// What a check has found of an image. An empty file beside the image says it, because a check may not change the
-/// manifest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
-    /// The backup lacks blocks.
-    Damaged,
-    /// The backup is whole, but its file or its sums are not what was written.
-    Changed,
-}
-
-impl Mark {
-    const ALL: [Self; 2] = [Self::Damaged, Self::Changed];
-
-    pub(crate) fn sentence(self, Image { file, base, .. }: &Image) -> String {
-        match (self, base) {
-            (Self::Damaged, None) => format!("a check has found {file} damaged"),
-            (Self::Damaged, Some(_)) => format!("a check has found {file} or a file below it damaged"),
-            (Self::Changed, _) => format!("a check has found {file} or its sums changed"),
-        }
-    }
-
-    fn ending(self) -> &'static str {
-        if self == Self::Damaged { ".damaged" } else { ".changed" }
-    }
-
-    fn file(self, image: &Image) -> String {
-        image.file.clone() + self.ending()
-    }
-}
 
 /// A directory of backups that is open.
 pub struct Directory {
     /// Absolute, and without symbolic links.
     path: PathBuf,
-    manifest: Manifest,
+    manifest: Rc<Manifest>,
+    /// Both files of the manifest are lost, and the images have given it.
+    is_rebuilt: bool,
     files: ManifestFiles,
     /// The least format of the next manifest.
     format: Format,
+    /// The bytes that backups leave free on the file system.
+    reserve: u64,
+    /// What one look at all files has found, with what this command has learned since.
+    faults: RefCell<Option<Faults>>,
     /// The images whose files this command has removed.
     removed: BTreeSet<String>,
     interrupt: Interrupt,
     _lock: Option<File>,
 }
 
+/// While this value lives, no writer removes the files of a backup.
+pub struct Hold {
+    _locks: Vec<File>,
+}
+
 impl Directory {
-    /// Opens the directory for this process alone. Makes it if need be, but not its parent, whose absence suggests a
-    /// typing error or a file system that is not mounted. A change raises the manifest to at least `format`.
+    /// Opens the directory as its only writer. Makes it if need be, but not its parent, whose absence suggests a typing
+    /// error or a file system that is not mounted. A change raises the manifest to at least `format`.
     pub fn for_writing(path: &Path, format: Format, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
         match DirBuilder::new().mode(0o700).create(path) {
@@ -87,66 +73,138 @@ impl Directory {
             Err(error) => return Err(error).with_context(|| format!("cannot make {shown}")),
         }
         let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
-        let lock = take_lock(&path, create(&path.join(LOCK))?, File::try_lock, interrupt)?;
-        let Loaded { files, manifest: found, are_twins } = ManifestFiles::load(&path)?;
-        let is_new = found.is_none();
-        let manifest = found.map_or_else(|| random_id().map(Manifest::new), Ok)?;
-        let mut directory = Self {
-            format,
-            interrupt: interrupt.clone(),
-            _lock: Some(lock),
-            ..Self::new(path, manifest, files)
-        };
-        if !are_twins && directory.manifest_damage().next().is_some() {
+        let lock = take_lock(&path, create(&path.join(LOCK))?, interrupt)?;
+        let (directory, found) = Self::load(&path, interrupt)?;
+        let mut directory = Self { format, _lock: Some(lock), ..directory };
+        if directory.is_rebuilt {
+            console::err(format_args!("the manifest of {shown} was lost, and is rebuilt from the files"));
+            // A person may still be able to mend it.
+            let _missing = fs::copy(path.join(FIRST), path.join(format!("{FIRST}.lost")));
+        }
+        if found != Found::Twins && directory.manifest_damage().next().is_some() {
             // On a full disk, one copy has to do.
-            directory.change(|_| ()).or_else(|error| if is_new { Err(error) } else { Ok(()) })?;
+            directory
+                .change(|_| ())
+                .or_else(|error| if found == Found::Nothing { Err(error) } else { Ok(()) })?;
         }
         Ok(directory)
     }
 
-    /// Opens the directory, and keeps backups from changing it. It may be read-only.
+    /// Opens the directory without waiting for a writer, and without making one wait. It may be read-only.
     pub fn for_reading(path: &Path, interrupt: &Interrupt) -> Result<Self> {
-        // A copy of the directory may lack the file.
-        let lock = File::open(path.join(LOCK)).ok();
-        let lock = lock.map(|lock| take_lock(path, lock, File::try_lock_shared, interrupt)).transpose()?;
-        Ok(Self { interrupt: interrupt.clone(), _lock: lock, ..Self::for_listing(path)? })
-    }
-
-    /// Opens the directory without waiting for a backup that is being written.
-    pub fn for_listing(path: &Path) -> Result<Self> {
         let shown = path.display();
-        let Loaded { files, manifest, .. } = ManifestFiles::load(path)?;
-        let manifest = manifest.ok_or_else(|| {
-            if !names_in(path, IMAGE_ENDING).is_empty() {
-                return RefusalKind::NotFound.with(format!(
-                    "{shown} has qcow2 files, but no manifest.json. If that is lost, qemu-img still restores the files \
-                     (docs/how-to/backup.md)"
-                ));
-            }
-            let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-            if let Some(one) = below.find(|dir| dir.join(FIRST).exists()) {
-                let text = format!("{shown} has directories of backups; name one, such as {}", one.display());
-                return RefusalKind::NotFound.with(text);
-            }
-            let why = if path.exists() { "it has no manifest.json" } else { "it does not exist" };
-            RefusalKind::NotFound.with(format!(
-                "{shown} is no directory of backups: {why}. Name the directory that `blkrepl backup --to` was given"
-            ))
-        })?;
-        let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
-        Ok(Self::new(path, manifest, files))
+        if let Ok(real) = path.canonicalize()
+            && let (directory, Found::Twins | Found::Other) = Self::load(&real, interrupt)?
+        {
+            return Ok(directory);
+        }
+        let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+        if let Some(one) = below.find(|dir| dir.join(FIRST).exists()) {
+            let text = format!("{shown} has directories of backups; name one, such as {}", one.display());
+            return Err(RefusalKind::NotFound.with(text).into());
+        }
+        let exists = fs::exists(path).with_context(|| format!("cannot read {shown}"))?;
+        let why = if exists { "it has no manifest.json" } else { "it does not exist" };
+        let text = format!(
+            "{shown} is no directory of backups: {why}. Name a plan, or the directory that `blkrepl backup --to` was \
+             given"
+        );
+        Err(RefusalKind::NotFound.with(text).into())
     }
 
-    fn new(path: PathBuf, manifest: Manifest, files: ManifestFiles) -> Self {
-        Self {
-            path,
-            manifest,
+    /// The directory as it is now, for a reader.
+    pub fn anew(&self) -> Result<Self> {
+        Self::for_reading(&self.path, &self.interrupt)
+    }
+
+    fn load(path: &Path, interrupt: &Interrupt) -> Result<(Self, Found)> {
+        let Loaded { files, manifest, are_twins } = ManifestFiles::load(path)?;
+        let mut directory = Self {
+            path: path.into(),
+            manifest: Rc::new(Manifest::new(random_id()?)),
+            is_rebuilt: false,
             files,
             format: Format::First,
+            reserve: 0,
+            faults: RefCell::default(),
             removed: BTreeSet::new(),
-            interrupt: Interrupt::default(),
+            interrupt: interrupt.clone(),
             _lock: None,
+        };
+        let manifest = match manifest {
+            Ok(Some(manifest)) => Some(manifest),
+            lost => {
+                let rebuilt = labels::rebuild(&directory, &names_in(path))?;
+                directory.is_rebuilt = rebuilt.is_some();
+                let unusable =
+                    |why| anyhow!("{}/{why}; write new backups to another directory", path.display());
+                rebuilt.map_or_else(|| lost.map_err(unusable), |rebuilt| Ok(Some(rebuilt)))?
+            }
+        };
+        let Some(manifest) = manifest else { return Ok((directory, Found::Nothing)) };
+        directory.manifest = Rc::new(manifest);
+        let found = if are_twins && !directory.is_rebuilt { Found::Twins } else { Found::Other };
+        Ok((directory, found))
+    }
+
+    /// Has the next change record owners and branches. From then on, earlier releases cannot read the directory.
+    pub fn record_history(&mut self) {
+        self.format = Format::Third;
+    }
+
+    /// Has backups leave so many bytes free on the file system.
+    pub fn set_reserve(&mut self, bytes: u64) {
+        self.reserve = bytes;
+    }
+
+    /// The bytes that are free beside that reserve, if the file system tells.
+    pub fn room(&self) -> Option<u64> {
+        room::left(&self.path, self.reserve)
+    }
+
+    /// Fails if `more` bytes would take from that reserve.
+    pub(crate) fn check_room(&self, more: u64) -> Result<()> {
+        room::check(&self.path, self.reserve, more)
+    }
+
+    /// The file system, its room beside a `reserve`, and the last check.
+    pub fn surroundings(&self, reserve: u64) -> Surroundings {
+        let mount = mounts::at(&mounts::own(), &self.path).cloned();
+        Surroundings { checked: self.checked(), mount, room: room::left(&self.path, reserve) }
+    }
+
+    /// Keeps the files of these images, even if their backup is pruned meanwhile. Fails if that has happened already.
+    pub fn hold(&self, images: &[&Image]) -> Result<Hold> {
+        // Earlier releases know only the lock of the directory. Without a lock, a restore may still succeed.
+        let names = images.iter().map(|image| sums(image));
+        let names = names.chain((!self.manifest.has_owners()).then(|| LOCK.into()));
+        let files = names.filter_map(|name| File::open(self.path.join(name)).ok());
+        let hold = Hold { _locks: files.filter(|file| file.try_lock_shared().is_ok()).collect() };
+        if self.check_current().is_err() {
+            let now = self.anew()?;
+            let needed = now.manifest.needed();
+            let is_there = |image: &&Image| needed.iter().any(|other| other.file == image.file);
+            let text = "that backup has just been removed; repeat the command";
+            ensure!(images.iter().all(is_there), RefusalKind::Overtaken.with(text));
         }
+        Ok(hold)
+    }
+
+    /// Whether a restore holds the image. NFS grants this lock only on a file that is open for writing.
+    pub(crate) fn is_held(&self, image: &Image) -> bool {
+        let file = OpenOptions::new().write(true).open(self.path.join(sums(image)));
+        file.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    }
+
+    /// Whether a writer is at work.
+    pub fn is_busy(&self) -> bool {
+        let lock = File::open(self.path.join(LOCK));
+        lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+
+    /// Whether both files of the manifest are lost, so that the images have given it.
+    pub fn is_rebuilt(&self) -> bool {
+        self.is_rebuilt
     }
 
     /// Absolute, and without symbolic links.
@@ -157,6 +215,11 @@ impl Directory {
     /// The manifest as it is on disk.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// The same, for a caller that changes the directory meanwhile.
+    pub fn present_manifest(&self) -> Rc<Manifest> {
+        Rc::clone(&self.manifest)
     }
 
     /// Fails if another command has changed the manifest, so that this command's view of the files is out of date.
@@ -175,58 +238,48 @@ impl Directory {
         &self.interrupt
     }
 
-    /// By file: why the backup in it cannot be restored, as far as lengths and the marks of the last check tell.
-    pub fn problems(&self) -> BTreeMap<&str, String> {
-        let mut problems = BTreeMap::new();
-        let mut short = BTreeMap::<&str, String>::new();
-        let marks = names_in(&self.path, Mark::Damaged.ending());
-        for image in &self.manifest.images {
-            let below = || short.get(image.base.as_deref()?).cloned();
-            if let Some(why) = self.check_length(image).err().map(|why| why.to_string()).or_else(below) {
-                short.insert(&image.file, why);
-            } else if !marks.is_empty() && marks.contains(&Mark::Damaged.file(image)) {
-                problems.insert(&*image.file, Mark::Damaged.sentence(image));
+    /// The backups, and what is known to be wrong with them. A command looks at the files only once.
+    pub fn listing(&self) -> Listing<'_> {
+        let mut faults = self.faults.borrow_mut();
+        let has_owners = self.manifest.has_owners() || self.format == Format::Third;
+        Listing::of(&self.manifest, faults.get_or_insert_with(|| self.look()), has_owners)
+    }
+
+    fn look(&self) -> Faults {
+        let mut faults = Faults::default();
+        let mut lengths = BTreeMap::new();
+        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
+            let Ok(name) = entry.file_name().into_string() else { continue };
+            let marked = |mark: Mark| Some((name.strip_suffix(mark.ending())?.to_owned(), mark));
+            faults.marks.extend(Mark::ALL.into_iter().find_map(marked));
+            if name.ends_with(IMAGE_ENDING) {
+                lengths.insert(name, entry.metadata().map_or(0, |file| file.len()));
             }
         }
-        problems.extend(short);
-        problems
+        let is_doubtful = |image: &&Image| lengths.get(&image.file).is_none_or(|len| *len < image.file_bytes);
+        // An unfinished image has no file yet, and nothing rests on it.
+        let doubtful = self.manifest.needed().into_iter().filter(is_doubtful);
+        let short = |image: &Image| Some((image.file.clone(), self.check_length(image).err()?.to_string()));
+        faults.short = doubtful.filter_map(short).collect();
+        if !faults.short.is_empty()
+            && self.check_current().is_err()
+            && let Ok(now) = self.anew()
+        {
+            // A file that a writer has pruned meanwhile looks like a lost one.
+            let needed = BTreeSet::from_iter(now.manifest.needed().into_iter().map(|image| &image.file));
+            faults.short.retain(|file, _| needed.contains(file));
+        }
+        faults
     }
 
-    /// The backups, oldest first. If one is damaged, the newest whole backup below it is among them, even if expired.
-    pub fn backups(&self) -> Vec<Backup<'_>> {
-        self.listing().0
-    }
-
-    /// The [backups](Self::backups), and the [problems](Self::problems) of their files.
-    pub fn listing(&self) -> (Vec<Backup<'_>>, BTreeMap<&str, String>) {
-        let problems = self.problems();
-        // A file that no backup needs never counts again, because a writer that hangs may be about to remove it.
-        let needed = BTreeSet::from_iter(self.manifest.needed().into_iter().map(|image| &image.file));
-        let is_whole = |image: &Image| {
-            (image.kept || image.expired)
-                && needed.contains(&image.file)
-                && !problems.contains_key(&*image.file)
-        };
-        let whole = BTreeSet::from_iter(
-            self.manifest.groups().filter(|group| group.0.iter().all(is_whole)).map(Backup::id),
-        );
-        let damaged = self.manifest.images.iter().filter(|image| image.kept && !is_whole(image));
-        let below = |image| {
-            self.manifest.chain(image).iter().rev().map(|below| below.id).find(|id| whole.contains(id))
-        };
-        let stand_ins = BTreeSet::from_iter(damaged.filter_map(below));
-        let is_listed =
-            |backup: &Backup<'_>| backup.0.iter().all(|image| image.kept) || stand_ins.contains(&backup.id());
-        (self.manifest.groups().filter(is_listed).collect(), problems)
-    }
-
-    /// True if `path` is known to have no manifest.
+    /// True if `path` is known to have no manifest, and no image that could give one.
     pub fn is_absent(path: &Path) -> bool {
         [FIRST, COPY].iter().all(|name| fs::exists(path.join(name)).is_ok_and(|exists| !exists))
+            && !names_in(path).iter().any(|name| labels::is_image(name))
     }
 
     /// When the last check has ended, in seconds since 1970.
-    pub(crate) fn checked(&self) -> Option<u64> {
+    fn checked(&self) -> Option<u64> {
         io::read_to_string(self.open(CHECKED).ok()?.take(32)).ok()?.trim().parse().ok()
     }
 
@@ -236,14 +289,14 @@ impl Directory {
         let checked = written(CHECKED);
         let now = SystemTime::now();
         self.manifest.needed().into_iter().any(|image| {
-            let known = written(&sums(image)).map(|sums| sums.max(checked.unwrap_or(sums)));
-            known.zip(written(&image.file)).is_some_and(|(known, file)| known < file && file <= now)
+            let file = written(&image.file).filter(|file| checked < Some(*file) && *file <= now);
+            file.is_some_and(|file| written(&sums(image)).is_some_and(|sums| sums < file))
         })
     }
 
     /// Notes that a check has ended at the time `now`.
     pub fn note_check(&self, now: u64) -> Result<()> {
-        self.replace(CHECKED, &format!("{now}\n"))
+        self.replace(CHECKED, &format!("{now}\n"), true)
     }
 
     /// Changes the manifest, on stable storage and in one step. Fails if another command has changed it meanwhile.
@@ -259,12 +312,20 @@ impl Directory {
 
     /// Ends a change.
     pub(crate) fn change_through(&mut self, draft: &Draft, change: impl FnOnce(&mut Manifest)) -> Result<()> {
-        let mut manifest = self.manifest.clone();
+        let mut manifest = Manifest::clone(&self.manifest);
         change(&mut manifest);
         let json = manifest.encode(self.format)?;
+        if manifest.images.len() > self.manifest.images.len() {
+            Manifest::check_room(&json)?;
+        }
+        if manifest.has_owners() {
+            self.check_current()?;
+            labels::update(self, &manifest)?;
+        }
         self.with_room(|files| files.replace(FIRST, draft, &json))?;
         // Even if a later step fails, this is what other processes read.
-        self.manifest = manifest;
+        self.manifest = Rc::new(manifest);
+        self.is_rebuilt = false;
         sync(&self.path)?;
         if self.manifest.is_old() {
             // Release 0.4.0 would leave a copy behind that seems newer than its own manifests.
@@ -280,7 +341,7 @@ impl Directory {
     /// On a full disk, the copy of the manifest makes room, so that backups can still be deleted.
     fn with_room<T>(&mut self, step: impl Fn(&mut ManifestFiles) -> Result<T>) -> Result<T> {
         let result = step(&mut self.files);
-        let is_spare = || self.files.load_one(FIRST).is_ok_and(|now| now.as_ref() == Some(&self.manifest));
+        let is_spare = || self.files.load_one(FIRST).is_ok_and(|now| now.as_ref() == Some(&*self.manifest));
         if result.as_ref().is_err_and(is_full) && is_spare() {
             self.remove_file(COPY)?;
             return step(&mut self.files);
@@ -288,10 +349,12 @@ impl Directory {
         result
     }
 
-    fn replace(&self, name: &str, text: &str) -> Result<()> {
+    /// Gives a small file its content in one step.
+    pub(crate) fn replace(&self, name: &str, text: &str, flushes: bool) -> Result<()> {
         let mut file = self.create(&partial(name))?;
         let written = self.path.join(partial(name));
-        let stable = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+        let stable =
+            file.write_all(text.as_bytes()).and_then(|()| if flushes { file.sync_all() } else { Ok(()) });
         let renamed = stable.and_then(|()| fs::rename(&written, self.path.join(name)));
         renamed
             .inspect_err(|_| _ = fs::remove_file(&written))
@@ -304,6 +367,8 @@ impl Directory {
         names.iter().filter_map(|name| {
             let why = match self.files.load_one(name) {
                 Ok(Some(found)) if found.serial >= self.manifest.serial => return None,
+                // The writer is about to replace the copy, too.
+                Ok(_) if self._lock.is_none() && !self.is_rebuilt && self.is_busy() => return None,
                 Ok(Some(_)) => format!("{name} is out of date"),
                 Ok(None) => format!("{name} is missing"),
                 Err(error) => format!("{error:#}"),
@@ -314,7 +379,8 @@ impl Directory {
 
     /// The qcow2 files that the manifest does not know.
     pub fn strangers(&self) -> BTreeSet<String> {
-        let mut files = names_in(&self.path, IMAGE_ENDING);
+        let mut files = names_in(&self.path);
+        files.retain(|name| name.ends_with(IMAGE_ENDING));
         self.manifest.images.iter().for_each(|image| _ = files.remove(&image.file));
         files
     }
@@ -360,7 +426,9 @@ impl Directory {
         self.files.shut_others_out()?;
         for image in images {
             self.removed.insert(image.file.clone());
-            let files = [image.file.clone(), sums(image)].into_iter().flat_map(|name| [partial(&name), name]);
+            // The label goes first, so that a rebuilt manifest misses no file.
+            let files = [labels::label_of(image), image.file.clone(), sums(image)];
+            let files = files.into_iter().flat_map(|name| [partial(&name), name]);
             files
                 .chain(Mark::ALL.map(|mark| mark.file(image)))
                 .try_for_each(|name| self.remove_file(&name))?;
@@ -431,6 +499,10 @@ impl Directory {
 
     /// Notes what is known of an image for later commands.
     pub(crate) fn mark(&self, image: &Image, mark: Option<Mark>) -> Result<()> {
+        if let Some(faults) = self.faults.borrow_mut().as_mut() {
+            faults.marks.remove(&image.file);
+            faults.marks.extend(mark.map(|mark| (image.file.clone(), mark)));
+        }
         while let Some(old) = self.mark_of(image).filter(|old| Some(*old) != mark) {
             self.remove_file(&old.file(image))?;
         }
@@ -445,9 +517,12 @@ impl Directory {
     }
 }
 
-fn is_full(error: &anyhow::Error) -> bool {
-    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-    matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+/// What a directory had in place of the two files of its manifest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Twins,
+    Other,
+    Nothing,
 }
 
 /// The name of a file while it is written.
@@ -455,13 +530,9 @@ pub(crate) fn partial(name: &str) -> String {
     format!("{name}.partial")
 }
 
-/// The names in a directory that have this ending.
-fn names_in(dir: &Path, ending: &str) -> BTreeSet<String> {
+fn names_in(dir: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| name.ends_with(ending))
-        .collect()
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 fn sums(image: &Image) -> String {
@@ -482,19 +553,14 @@ fn sync(path: &Path) -> Result<()> {
 }
 
 /// Waits for the lock of a directory. If the `file` was deleted meanwhile, its lock keeps no other process out.
-pub(crate) fn take_lock(
-    path: &Path,
-    file: File,
-    lock: fn(&File) -> Result<(), TryLockError>,
-    interrupt: &Interrupt,
-) -> Result<File> {
+pub(crate) fn take_lock(path: &Path, file: File, interrupt: &Interrupt) -> Result<File> {
     let mut progress = ProgressLine::default();
     let dir = path.display();
-    while let Err(error) = lock(&file) {
+    while let Err(error) = file.try_lock() {
         if let TryLockError::Error(error) = error {
             return Err(error).context(format!("cannot lock {dir}"));
         }
-        progress.tell(&format!("waiting for another backup, check or restore that uses {dir}"));
+        progress.tell(&format!("waiting for another command that writes to {dir}"));
         go_on(interrupt)?;
         std::thread::sleep(LOCK_INTERVAL);
     }

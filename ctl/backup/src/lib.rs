@@ -7,12 +7,17 @@
 //! write            writes a backup, and proves its files
 //! read             reads the content of an image
 //! check            finds out which blocks of which backups are lost
-//! holding          sums up what a directory holds of a volume
 //! prune            removes backups, and the files that no backup needs
+//! holding          sums up what a directory holds of a volume; pure
+//! keeping          decides which backups a rule gives up; pure
+//! history          branches: which one a volume continues, and which backup a restore takes; pure
+//! listing          which backups are offered, and which are damaged; pure
 //! layers           which file of a chain has each block
 //! scan             reads one file alone
 //! sums             the file beside each image, with the hash of each of its blocks
 //! directory        the lock, and stable changes of the manifest and of file names
+//! labels           the file beside each image from which a lost manifest is rebuilt
+//! room             what backups leave free on their file system
 //! manifest_files   replaces only the manifest that was read
 //! qemu             runs qemu-img and qemu-nbd, which alone know qcow2
 //! manifest         which backups there are, and which file rests on which
@@ -27,15 +32,22 @@ mod base;
 mod check;
 mod directory;
 mod hash;
+mod history;
 mod holding;
+mod keeping;
+mod labels;
 mod layers;
+mod listing;
 mod manifest;
 mod manifest_files;
 mod prune;
 mod qemu;
 mod ranges;
 mod read;
+mod room;
 mod scan;
+#[cfg(test)]
+mod simulator;
 mod sums;
 #[cfg(test)]
 mod tests;
@@ -43,15 +55,19 @@ mod write;
 
 pub use base::{Obstacle, Plan, Wish, bookmarks};
 pub use check::{Findings, check};
-pub use directory::Directory;
+pub use directory::{Directory, Hold};
 pub use hash::ContentHash;
+pub use history::{Bookmark, Course, Evidence, History, are_kin};
 pub use holding::Survey;
-pub use manifest::{Backup, Format, Image, Manifest};
-pub use prune::{Scope, delete, delete_unneeded, prune};
+pub use keeping::{Pruning, Terms};
+pub use listing::{Listing, Surroundings};
+pub use manifest::{Backup, Format, Image, Manifest, Owner};
+pub use prune::{delete, delete_unneeded, prune};
 pub use qemu::check_installed;
 pub use ranges::Ranges;
 pub use read::{ImageReader, Loss};
-pub use write::{Options, Source, Written, write};
+pub use room::reserve;
+pub use write::{NoRoom, Options, Source, Written, write};
 
 /// A file of the directory is not what was written. Any other error means that a command could not look.
 #[derive(Clone, Debug, thiserror::Error)]

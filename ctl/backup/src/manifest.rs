@@ -1,10 +1,12 @@
 //! The manifest of a directory of backups: plain data, stored as JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Result, ensure};
+use blkrepl_api::backups::MirrorTerm;
 use blkrepl_api::snapshots::PointId;
-use blkrepl_cluster::Level;
+use blkrepl_api::time::exact_span;
+use blkrepl_cluster::{Level, Retention};
 use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_host::config::check_name;
 use serde::{Deserialize, Serialize};
@@ -13,10 +15,13 @@ use crate::hash::{BLOCK, ContentHash};
 
 /// The longest manifest that is read or written.
 pub(crate) const BYTES_MAX: usize = 256 << 20;
-/// The longest manifest that earlier releases read. They could write a longer one.
-const RELEASED_BYTES_MAX: usize = 64 << 20;
-/// No backup begins that takes the compact JSON beyond this. The rest is room to finish, pin and prune backups.
+/// A longer manifest is written without indentation, which is quicker to write and to read.
+const INDENTED_BYTES_MAX: usize = 512 << 10;
+/// No backup begins that takes the compact JSON beyond this. Earlier releases read 64 MiB, and the rest is room to
+/// finish, pin and prune backups.
 const GROWN_BYTES_MAX: usize = 60 << 20;
+/// Each change of the manifest has so many numbers for new images, so that a removed image leaves its number unused.
+const NUMBERS_PER_CHANGE: u64 = 4096;
 
 /// The formats of a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,10 +30,17 @@ pub enum Format {
     First = 1,
     /// With both.
     Second = 2,
+    /// With owners, rules and branches, and with a label beside each image.
+    Third = 3,
 }
 
+/// A manifest has a format that this release does not know. That is no damage.
+#[derive(Debug, thiserror::Error)]
+#[error("it has format {0}, which needs a later release of blkrepl")]
+pub(crate) struct LaterFormat(u32);
+
 impl Format {
-    /// The newest format that every release reads which can run at this feature level.
+    /// The format for a cluster at this feature level, before it is known who else uses the directory.
     pub fn at(level: u32) -> Self {
         if level < Level::PLANS.into() { Self::First } else { Self::Second }
     }
@@ -51,6 +63,92 @@ pub struct Manifest {
     /// Cluster files that describe the volumes of a backup and their services. Most backups share theirs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) descriptions: BTreeMap<String, String>,
+    /// The rule by which each owner has last pruned.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rules: Vec<Rule>,
+}
+
+/// Who has made a backup. With the ids of the backup's volumes, which no two clusters share, this is an identity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Owner {
+    /// The plan with this name.
+    Plan(String),
+    /// A timer with this interval, in seconds.
+    Timer(u64),
+    /// `blkrepl backup` without an interval.
+    Hand,
+    /// `blkrepl backup run` for this plan, or nobody that is known. No rule removes such a backup.
+    Run(String),
+}
+
+/// How an owner prunes the backups of some volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rule {
+    pub(crate) owner: Owner,
+    /// Sorted.
+    pub(crate) volume_ids: Vec<String>,
+    /// `None` keeps all.
+    pub(crate) keep: Option<Retention>,
+    /// The changed rule that waits for the end of its grace.
+    pub(crate) next: Option<NextRule>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NextRule {
+    pub(crate) keep: Retention,
+    /// When it was first used, in seconds since 1970.
+    pub(crate) since: u64,
+    /// The number of backups that it removes.
+    pub(crate) count: usize,
+}
+
+/// What an image goes on from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Descent {
+    /// The id of its branch.
+    pub(crate) branch: String,
+    /// The backup before it in that branch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) parent: Option<PointId>,
+    /// Where the branch has left another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fork: Option<Fork>,
+    /// The id of the cluster that has made it.
+    pub(crate) site: String,
+    /// Which source of a mirror that cluster was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mirror: Option<MirrorTerm>,
+}
+
+/// The last image that a branch has in common with an older one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fork {
+    /// The older branch.
+    pub(crate) branch: String,
+    /// The [number](Image::number) of that image.
+    pub(crate) number: u64,
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Plan(name) => write!(f, "plan {name}"),
+            Self::Timer(every_s) => write!(f, "timer {}", exact_span(*every_s)),
+            Self::Hand => f.write_str("by hand"),
+            Self::Run(_) => f.write_str("none"),
+        }
+    }
+}
+
+impl Rule {
+    pub(crate) fn is_for(&self, other: &Self) -> bool {
+        self.owner == other.owner && self.volume_ids == other.volume_ids
+    }
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// One qcow2 file: the content of one volume at one instant.
@@ -93,12 +191,52 @@ pub struct Image {
     /// The key of its backup's description.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
+    /// Rises with each image. This and the following fields are stored only in the third format.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) number: u64,
+    /// Whose rule may remove it; `None` if an earlier release has made it, and no rule has taken it over yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
+    /// `None` if an earlier release has made it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub descent: Option<Box<Descent>>,
+    /// Counts in the newest backup of a branch: the branch was given up. So a further backup opens it again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_closed: bool,
+    /// About how long a full image of the same content would be; 0 if that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) full_bytes: u64,
+    /// It should have been a full image, but there was no room for one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) puts_off_full: bool,
+    /// Its entry was lost, and is rebuilt from the file alone. So `hash` says nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_hash: bool,
 }
 
 impl Image {
     /// True if the volume held only zeroes.
     pub fn is_blank(&self) -> bool {
-        self.hash == ContentHash::default()
+        self.hash == ContentHash::default() && !self.lacks_hash
+    }
+
+    /// The id of its branch. The images of an earlier release have one branch for each volume.
+    pub fn branch(&self) -> &str {
+        self.descent.as_ref().map_or(&self.volume_id, |descent| &descent.branch)
+    }
+
+    pub(crate) fn fork(&self) -> Option<&Fork> {
+        self.descent.as_ref()?.fork.as_ref()
+    }
+
+    /// Fails unless the name is a plain file name, and the size is that of a volume.
+    pub(crate) fn check(&self) -> Result<()> {
+        let Self { file, volume, size, .. } = self;
+        check_name(volume)?;
+        let label = file.strip_prefix(volume).and_then(|rest| rest.strip_prefix('@')?.strip_suffix(".qcow2"));
+        ensure!(label.is_some_and(|label| check_name(label).is_ok()), "'{file}' is no name of a backup");
+        ensure!(size % BLOCK == 0 && *size <= VOLUME_SIZE_MAX, "{file} has an impossible size");
+        Ok(())
     }
 
     /// The image of a snapshot that is still to be planned.
@@ -122,6 +260,13 @@ impl Image {
             hash: Default::default(),
             restore: None,
             description: None,
+            number: 0,
+            owner: None,
+            descent: None,
+            is_closed: false,
+            full_bytes: 0,
+            puts_off_full: false,
+            lacks_hash: false,
         }
     }
 }
@@ -161,6 +306,7 @@ impl Manifest {
             id: format!("{id:032x}"),
             images: Vec::new(),
             descriptions: BTreeMap::new(),
+            rules: Vec::new(),
         }
     }
 
@@ -174,39 +320,90 @@ impl Manifest {
         self.format == Format::First as u32
     }
 
-    fn compute_sum(&self) -> Result<ContentHash> {
-        Ok(blake3::hash(&serde_json::to_vec(self)?).into())
+    /// Whether it records owners, rules and branches.
+    pub fn has_owners(&self) -> bool {
+        self.format >= Format::Third as u32
     }
 
-    /// Counts a change, and returns the content of the file, at least in `format`. Fails if it could not be read.
-    pub(crate) fn encode(&mut self, format: Format) -> Result<String> {
-        self.check()?;
+    /// Raises the format, and numbers the images in their order. The numbers that rise already stay.
+    pub(crate) fn adopt_order(&mut self, format: Format) {
+        self.format = self.format.max(format as u32);
+        let mut last = 0u64;
+        for image in &mut self.images {
+            image.number = image.number.max(last.saturating_add(1));
+            last = image.number;
+        }
+        self.serial = self.serial.max(last / NUMBERS_PER_CHANGE);
+    }
+
+    /// Adds the image of a backup that begins.
+    pub(crate) fn add(&mut self, image: Image) {
+        let last = self.images.last().map_or(0, |last| last.number);
+        let number = self.serial.saturating_mul(NUMBERS_PER_CHANGE).max(last.saturating_add(1));
+        self.images.push(Image { number, ..image });
+    }
+
+    /// Ends the backup that was added last. It closes the branches whose heads are in these files.
+    pub(crate) fn finish(&mut self, images: &[Image], closes: &[String]) {
+        for (begun, image) in self.images.iter_mut().rev().zip(images.iter().rev()) {
+            *begun = Image { number: begun.number, ..image.clone() };
+        }
+        self.images.iter_mut().for_each(|image| image.is_closed |= closes.contains(&image.file));
+    }
+
+    /// Counts a change, and drops what no image needs, or the format cannot have. The format is at least `format`.
+    pub(crate) fn settle(&mut self, format: Format) {
         let used = BTreeSet::from_iter(self.images.iter().flat_map(|image| &image.description));
         self.descriptions.retain(|key, _| used.contains(key));
+        self.rules.retain(|rule| {
+            let mut owned =
+                self.images.iter().rev().filter(|image| image.owner.as_ref() == Some(&rule.owner));
+            owned.any(|image| rule.volume_ids.contains(&image.volume_id))
+        });
         self.format = self.format.max(format as u32);
         self.serial = self.serial.saturating_add(1);
-        if !self.is_old() {
-            self.sum = Some(self.compute_sum()?);
+        if !self.has_owners() {
+            self.rules.clear();
+            for image in &mut self.images {
+                image.number = 0;
+                image.owner = None;
+                image.descent = None;
+                image.is_closed = false;
+                image.full_bytes = 0;
+                image.puts_off_full = false;
+            }
         }
-        let text = self.text(RELEASED_BYTES_MAX);
+    }
+
+    /// [Settles](Self::settle) a change, and returns the content of the file. Fails if that could not be read.
+    pub(crate) fn encode(&mut self, format: Format) -> Result<String> {
+        self.check()?;
+        self.settle(format);
+        let mut text = serde_json::to_string(self)?;
+        self.sum = (!self.is_old()).then(|| blake3::hash(text.as_bytes()).into());
+        if text.len() <= INDENTED_BYTES_MAX {
+            text = serde_json::to_string_pretty(self)?;
+        } else if let Some(sum) = self.sum {
+            text.insert_str(opening(self.format).len(), &sum_field(sum)?);
+        }
         self.sum = None;
-        text
-    }
-
-    /// Indented if that takes at most `indented_max` bytes, and otherwise compact.
-    fn text(&self, indented_max: usize) -> Result<String> {
-        let mut text = serde_json::to_string_pretty(self)?;
-        if text.len() >= indented_max {
-            text = serde_json::to_string(self)?;
-        }
+        self.number_in_memory();
         ensure!(text.len() < BYTES_MAX, "the manifest would have over {} MiB", BYTES_MAX >> 20);
-        Ok(text + "\n")
+        text.push('\n');
+        Ok(text)
     }
 
-    /// Fails if the manifest lists too much, now that it has the images of a new backup.
-    pub(crate) fn check_room(&self) -> Result<()> {
+    /// The older formats store no numbers.
+    pub(crate) fn number_in_memory(&mut self) {
+        if !self.has_owners() {
+            self.images.iter_mut().zip(1..).for_each(|(image, number)| image.number = number);
+        }
+    }
+
+    /// Fails if a manifest of this length lists too much, now that it has the images of a new backup.
+    pub(crate) fn check_room(json: &str) -> Result<()> {
         ensure!(
-            serde_json::to_vec(self)?.len() <= GROWN_BYTES_MAX,
+            json.len() <= GROWN_BYTES_MAX,
             "the directory has too many backups: its manifest would have over {} MiB. Remove some with --keep or \
              `blkrepl backup delete`, or back up to another directory",
             GROWN_BYTES_MAX >> 20
@@ -221,33 +418,38 @@ impl Manifest {
             format: u32,
         }
         ensure!(json.len() <= BYTES_MAX, "it has over {} MiB", BYTES_MAX >> 20);
-        let parsed = serde_json::from_slice::<Self>(json);
+        let parsed = serde_json::from_str::<Self>(str::from_utf8(json)?);
         let format = match &parsed {
             Ok(manifest) => manifest.format,
             Err(_) => serde_json::from_slice::<Head>(json)?.format,
         };
-        ensure!(
-            (1..=Format::Second as u32).contains(&format),
-            "it has format {format}, which needs a later release of blkrepl"
-        );
+        ensure!((1..=Format::Third as u32).contains(&format), LaterFormat(format));
         let mut manifest = parsed?;
-        let sum = manifest.sum.take();
-        ensure!(
-            sum == (!manifest.is_old()).then(|| manifest.compute_sum()).transpose()?,
-            "it does not have its hash"
-        );
+        let has_sum = match manifest.sum.take() {
+            Some(sum) => !manifest.is_old() && manifest.has_sum(json, sum)?,
+            None => manifest.is_old(),
+        };
+        ensure!(has_sum, "it does not have its hash");
         manifest.check()?;
+        manifest.number_in_memory();
         Ok(manifest)
+    }
+
+    /// A compact file is what was hashed, with the sum put in.
+    fn has_sum(&self, json: &[u8], sum: ContentHash) -> Result<bool> {
+        let opening = opening(self.format);
+        let rest = json.trim_ascii_end().strip_prefix((opening.clone() + &sum_field(sum)?).as_bytes());
+        let hash_of = |rest| {
+            ContentHash::from(blake3::Hasher::new().update(opening.as_bytes()).update(rest).finalize())
+        };
+        Ok(rest.map(hash_of) == Some(sum) || sum == blake3::hash(&serde_json::to_vec(self)?).into())
     }
 
     /// Fails unless every name is a plain file name, and every chain has an end.
     fn check(&self) -> Result<()> {
-        let mut files = BTreeSet::new();
-        for Image { file, base, volume, size, .. } in &self.images {
-            check_name(volume)?;
-            let label = file.strip_prefix(&format!("{volume}@")).and_then(|rest| rest.strip_suffix(".qcow2"));
-            ensure!(label.is_some_and(|label| check_name(label).is_ok()), "'{file}' is no name of a backup");
-            ensure!(size % BLOCK == 0 && *size <= VOLUME_SIZE_MAX, "{file} has an impossible size");
+        let mut files = HashSet::with_capacity(self.images.len());
+        for image @ Image { file, base, .. } in &self.images {
+            image.check()?;
             ensure!(
                 base.as_ref().is_none_or(|base| files.contains(base)),
                 "the base of {file} is not listed"
@@ -262,20 +464,14 @@ impl Manifest {
         self.images.chunk_by(|one, next| one.id == next.id).map(Backup)
     }
 
-    /// The backups that are kept, oldest first.
-    pub(crate) fn backups(&self) -> Vec<Backup<'_>> {
-        self.groups().filter(|backup| backup.0.iter().all(|image| image.kept)).collect()
-    }
-
     /// The files of an image: the full image first, and the image itself last.
     pub(crate) fn chain(&self, image: &Image) -> Vec<&Image> {
         let mut wanted = Some(&image.file);
         let mut chain = Vec::new();
-        for other in self.images.iter().rev() {
-            if wanted == Some(&other.file) {
-                wanted = other.base.as_ref();
-                chain.push(other);
-            }
+        let mut earlier = self.images.iter().rev();
+        while let Some(other) = wanted.and_then(|file| earlier.find(|other| other.file == *file)) {
+            wanted = other.base.as_ref();
+            chain.push(other);
         }
         chain.reverse();
         chain
@@ -283,16 +479,26 @@ impl Manifest {
 
     /// The images that are kept, and those that they rest on, oldest first.
     pub(crate) fn needed(&self) -> Vec<&Image> {
-        let mut needed = Vec::new();
+        self.by_need(true)
+    }
+
+    /// The other images, oldest first.
+    pub(crate) fn unneeded(&self) -> Vec<&Image> {
+        self.by_need(false)
+    }
+
+    fn by_need(&self, wanted: bool) -> Vec<&Image> {
+        let mut found = Vec::new();
         let mut bases = BTreeSet::new();
         for image in self.images.iter().rev() {
-            if image.kept || bases.contains(&image.file) {
+            let is_needed = bases.remove(&image.file) || image.kept;
+            if is_needed {
                 bases.extend(&image.base);
-                needed.push(image);
             }
+            found.extend((is_needed == wanted).then_some(image));
         }
-        needed.reverse();
-        needed
+        found.reverse();
+        found
     }
 
     /// Release 0.4.0 prunes by merging an increment into its base, and renaming the base. Records the merges that have
@@ -316,6 +522,16 @@ impl Manifest {
             }
         }
     }
+}
+
+/// How the compact JSON of a manifest begins.
+fn opening(format: u32) -> String {
+    format!(r#"{{"format":{format},"#)
+}
+
+/// What follows there in the file.
+fn sum_field(sum: ContentHash) -> Result<String> {
+    Ok(format!(r#""sum":{},"#, serde_json::to_string(&sum)?))
 }
 
 #[cfg(test)]
@@ -342,9 +558,9 @@ mod tests {
 
     #[test]
     fn a_manifest_names_only_files_of_its_directory_and_has_no_circle() {
-        assert_eq!(Manifest::parse(STORED.as_bytes()).unwrap().backups().len(), 2);
+        assert_eq!(Manifest::parse(STORED.as_bytes()).unwrap().needed().len(), 2);
         for (from, to, words) in [
-            (r#""format": 1"#, r#""format": 3"#, "later release"),
+            (r#""format": 1"#, r#""format": 4"#, "later release"),
             (r#""format": 1"#, r#""format": 2"#, "its hash"),
             ("db@b.qcow2", "db@../b.qcow2", "no name of a backup"),
             ("db@b.qcow2", "db@a.qcow2", "twice"),
@@ -403,13 +619,19 @@ mod tests {
     }
 
     #[test]
-    fn a_long_manifest_is_written_without_indentation() {
-        let manifest = Manifest::parse(STORED.as_bytes()).unwrap();
-        let indented = manifest.text(usize::MAX).unwrap();
-        assert_eq!(manifest.text(indented.len()).unwrap(), indented);
-        let compact = manifest.text(indented.len() - 1).unwrap();
-        assert!(compact.len() < indented.len());
-        assert_eq!(Manifest::parse(compact.as_bytes()).unwrap(), manifest);
+    fn a_long_manifest_is_written_without_indentation_and_has_the_same_sum() {
+        for format in [Format::Second, Format::Third] {
+            let mut manifest = Manifest::new(1);
+            (0..3000)
+                .for_each(|at| manifest.add(Image { file: format!("db@{at}.qcow2"), ..Image::sample() }));
+            let compact = manifest.encode(format).unwrap();
+            assert_eq!(compact.lines().count(), 1);
+            let indented =
+                serde_json::to_vec_pretty(&serde_json::from_str::<Manifest>(&compact).unwrap()).unwrap();
+            assert_eq!(Manifest::parse(compact.as_bytes()).unwrap(), manifest);
+            assert_eq!(Manifest::parse(&indented).unwrap(), manifest);
+            assert!(Manifest::parse(compact.replace("db@2999", "db@3000").as_bytes()).is_err());
+        }
     }
 
     proptest! {

@@ -14,17 +14,20 @@ use blkrepl_api::RefusalKind;
 use blkrepl_host::random::random_id;
 
 use crate::Damage;
-use crate::manifest::{BYTES_MAX, Manifest};
+use crate::manifest::{BYTES_MAX, LaterFormat, Manifest};
 
 /// The manifest. Every change replaces this file first.
 pub(crate) const FIRST: &str = "manifest.json";
 /// The copy that is read if the manifest is damaged.
 pub(crate) const COPY: &str = "manifest-copy.json";
 
+/// So many bytes at the beginning of a manifest have its sum and its serial.
+const HEAD_BYTES: usize = 256;
+
 /// The manifest of a directory, as one command knows it.
 pub(crate) struct ManifestFiles {
     dir: PathBuf,
-    /// The hash of [`FIRST`] as it was last read or written; `None` if it was missing or unreadable.
+    /// The [fingerprint] of [`FIRST`] as it was last read or written; `None` if it was missing or unreadable.
     seen: Option<blake3::Hash>,
     /// How the names of this command's drafts begin.
     prefix: String,
@@ -33,7 +36,8 @@ pub(crate) struct ManifestFiles {
 /// The result of [`ManifestFiles::load`].
 pub(crate) struct Loaded {
     pub(crate) files: ManifestFiles,
-    pub(crate) manifest: Option<Manifest>,
+    /// `None` if both files are missing.
+    pub(crate) manifest: Result<Option<Manifest>, Damage>,
     /// The two files are equal.
     pub(crate) are_twins: bool,
 }
@@ -43,30 +47,25 @@ pub(crate) struct Draft(PathBuf);
 
 impl ManifestFiles {
     pub(crate) fn load(dir: &Path) -> Result<Loaded> {
-        let first = read(dir, FIRST);
-        let copy = read(dir, COPY);
+        let first = read(dir, FIRST, BYTES_MAX);
+        let copy = read(dir, COPY, BYTES_MAX);
         let json = first.as_ref().ok().and_then(Option::as_deref);
-        let seen = json.map(blake3::hash);
+        let seen = json.map(fingerprint);
         let are_twins = json.is_some() && copy.as_ref().is_ok_and(|copy| copy.as_deref() == json);
-        let copy = if are_twins { Ok(None) } else { parse(COPY, copy) };
-        let found = match [parse(FIRST, first), copy] {
+        let copy = if are_twins { Ok(None) } else { parse(dir, COPY, copy) };
+        let found = match [parse(dir, FIRST, first), copy] {
             [Ok(Some(first)), Ok(Some(copy))] => {
                 Ok(Some(if copy.serial > first.serial { copy } else { first }))
             }
             [Ok(Some(found)), _] | [_, Ok(Some(found))] => Ok(Some(found)),
+            // An error that may pass, or a later format, is no reason to do without the manifest.
+            [Err(error), _] | [_, Err(error)] if !error.is::<Damage>() => {
+                return Err(error);
+            }
             [first, copy] => first.and(copy),
         };
-        let mut manifest = found.map_err(|error| {
-            if error.is::<Damage>() {
-                return anyhow!(
-                    "{}/{error}. qemu-img still opens the files beside it (docs/how-to/backup.md); write new backups \
-                     to another directory",
-                    dir.display()
-                );
-            }
-            error
-        })?;
-        if let Some(manifest) = manifest.as_mut().filter(|manifest| manifest.is_old()) {
+        let mut manifest = crate::judged(found)?;
+        if let Some(manifest) = manifest.iter_mut().flatten().find(|manifest| manifest.is_old()) {
             // A file that cannot be examined may still be there.
             manifest.note_merges(|file| match fs::metadata(dir.join(file)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -78,16 +77,17 @@ impl ManifestFiles {
     }
 
     pub(crate) fn load_one(&self, name: &str) -> Result<Option<Manifest>> {
-        parse(name, read(&self.dir, name))
+        parse(&self.dir, name, read(&self.dir, name, BYTES_MAX))
     }
 
     /// Fails if another command has changed the manifest.
     pub(crate) fn check_current(&self) -> Result<()> {
-        let now = match read(&self.dir, FIRST) {
-            Err(_) if self.seen.is_none() => None,
-            read => read?,
+        let now = match read(&self.dir, FIRST, HEAD_BYTES) {
+            Ok(Some(head)) if !has_sum(&head) => read(&self.dir, FIRST, BYTES_MAX),
+            head => head,
         };
-        ensure!(now.as_deref().map(blake3::hash) == self.seen, overtaken(&self.dir));
+        let now = if self.seen.is_none() { now.unwrap_or_default() } else { now? };
+        ensure!(now.as_deref().map(fingerprint) == self.seen, overtaken(&self.dir));
         Ok(())
     }
 
@@ -142,13 +142,14 @@ impl ManifestFiles {
         let written =
             file.and_then(|mut file| file.write_all(json.as_bytes()).and_then(|()| file.sync_all()));
         written.map_err(|error| self.unwritten(name, error))?;
-        self.shut_others_out()
+        // A copy that comes late has a lower serial than the manifest, and does no harm.
+        if name == FIRST { self.shut_others_out() } else { self.check_current() }
     }
 
     pub(crate) fn finish(&mut self, name: &str, draft: &Draft, json: &str) -> Result<()> {
         fs::rename(&draft.0, self.dir.join(name)).map_err(|error| self.unwritten(name, error))?;
         if name == FIRST {
-            self.seen = Some(blake3::hash(json.as_bytes()));
+            self.seen = Some(fingerprint(json.as_bytes()));
         }
         Ok(())
     }
@@ -176,17 +177,31 @@ fn overtaken(dir: &Path) -> blkrepl_api::Refusal {
     ))
 }
 
-/// Reads at most one byte more than a manifest may have.
-fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>> {
+fn has_sum(json: &[u8]) -> bool {
+    json[..json.len().min(HEAD_BYTES)].windows(6).any(|bytes| bytes == br#""sum":"#)
+}
+
+/// What tells one manifest from another. If it begins with its sum, the rest need not be read.
+fn fingerprint(json: &[u8]) -> blake3::Hash {
+    blake3::hash(if has_sum(json) { &json[..json.len().min(HEAD_BYTES)] } else { json })
+}
+
+/// Reads at most one byte more than `bytes_max`.
+fn read(dir: &Path, name: &str, bytes_max: usize) -> Result<Option<Vec<u8>>> {
     let path = dir.join(name);
-    let mut json = Vec::new();
-    match File::open(&path).and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut json)) {
+    let read = File::open(&path).and_then(|file| {
+        let mut json = Vec::with_capacity(file.metadata()?.len().min(bytes_max as u64) as usize + 1);
+        file.take(bytes_max as u64 + 1).read_to_end(&mut json).map(|_| json)
+    });
+    match read {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(|_| Some(json)).with_context(|| format!("cannot read {}", path.display())),
+        read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
-fn parse(name: &str, json: Result<Option<Vec<u8>>>) -> Result<Option<Manifest>> {
-    let parsed = json?.as_deref().map(Manifest::parse).transpose();
-    Ok(parsed.map_err(|error| Damage(format!("{name} cannot be used: {error}")))?)
+fn parse(dir: &Path, name: &str, json: Result<Option<Vec<u8>>>) -> Result<Option<Manifest>> {
+    json?.as_deref().map(Manifest::parse).transpose().map_err(|error| {
+        let text = format!("{name} cannot be used: {error}");
+        if error.is::<LaterFormat>() { anyhow!("{}/{text}", dir.display()) } else { Damage(text).into() }
+    })
 }

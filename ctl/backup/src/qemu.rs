@@ -28,7 +28,7 @@ pub(crate) const CLUSTERS: [u64; 3] = [BLOCK, 16 << 10, 64 << 10];
 /// The most bytes in one request.
 pub(crate) const PIECE_BYTES_MAX: u64 = 1 << 20;
 /// The most writes that wait for their answers.
-const WRITES_MAX: usize = 32;
+pub(crate) const WRITES_MAX: usize = 32;
 /// The longest first-level table, in bytes. qemu accepts twice as much.
 const TOP_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// How long qemu-nbd may stay silent during negotiation. Requests have no limit, because a slow disk is no failure.
@@ -278,7 +278,8 @@ impl Served {
         self.settle(WRITES_MAX)
     }
 
-    fn settle(&mut self, open: usize) -> Result<()> {
+    /// Waits until at most `open` writes are unanswered.
+    pub(crate) fn settle(&mut self, open: usize) -> Result<()> {
         while self.writes > open {
             self.writes -= 1;
             match self.answer()?.result {

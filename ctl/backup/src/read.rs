@@ -6,9 +6,10 @@ use anyhow::{Result, bail};
 use blkrepl_api::size::bytes;
 use blkrepl_transfer::Run;
 
-use crate::directory::{Directory, Mark};
+use crate::directory::Directory;
 use crate::hash::{BLOCK, ContentHash};
 use crate::layers::Layers;
+use crate::listing::Mark;
 use crate::manifest::Image;
 use crate::ranges::{Ranges, divided};
 use crate::scan::{add, scan};
@@ -179,7 +180,8 @@ impl<'d> ImageReader<'d> {
                 take(run)
             })?;
         }
-        let is_unlocated = hash != self.image.hash && self.skipped.is_empty();
+        let is_unlocated = self.skipped.is_empty()
+            && if self.image.lacks_hash { self.unopened.is_some() } else { hash != self.image.hash };
         let why = why.or_else(|| {
             let cause =
                 self.unopened.clone().map_or_else(|| Loss::wrong_hash(self.image).why, |damage| damage.0);

@@ -5,22 +5,25 @@
 
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_host::sync::lock;
 use blkrepl_nbd::client::Request;
 use blkrepl_transfer::{PointReader, Progress, Run, go_on};
 
 use crate::base::{Obstacle, Plan};
-use crate::directory::{Directory, Mark, partial};
+use crate::directory::{Directory, partial};
 use crate::hash::{BLOCK, ContentHash};
-use crate::judged;
 use crate::layers::Piece;
+use crate::listing::Mark;
 use crate::manifest::Image;
 use crate::qemu::{self, CLUSTERS, PIECE_BYTES_MAX, Served};
 use crate::ranges::divided;
 use crate::scan::wrong_blocks;
 use crate::sums::SumsWriter;
+use crate::{judged, room};
 
 /// The longest pause between two looks for a signal.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -45,13 +48,35 @@ impl Source for PointReader<'_> {
 }
 
 /// How a backup is written.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// With Zstandard.
-    pub compresses: bool,
-    /// The most bytes of a volume that are read in a second; 0 is no limit.
-    pub rate: u64,
+    compresses: bool,
+    /// The most bytes of the volumes that are read in a second; 0 is no limit.
+    rate: u64,
+    /// When all that was read is paid for. The backups with clones of these options share the rate.
+    paid: Arc<Mutex<Instant>>,
 }
+
+impl Options {
+    /// Whether the blocks are compressed, and the most bytes that are read in a second; 0 is no limit.
+    pub fn new(compresses: bool, rate: u64) -> Self {
+        Self { compresses, rate, paid: Arc::new(Mutex::new(Instant::now())) }
+    }
+
+    /// When the next bytes may be read, after so many whose reading has `begun` then.
+    fn pay(&self, bytes: u64, begun: Instant) -> Instant {
+        let cost = (u128::from(bytes) * 1_000_000).checked_div(self.rate.into()).unwrap_or(0);
+        let mut paid = lock(&self.paid);
+        *paid = begun.max(*paid) + Duration::from_micros(cost as u64);
+        *paid
+    }
+}
+
+/// A backup has failed for lack of room.
+#[derive(Debug, thiserror::Error)]
+#[error("the directory has no room")]
+pub struct NoRoom;
 
 /// An image that is part of a backup now.
 pub struct Written {
@@ -64,31 +89,31 @@ pub struct Written {
 }
 
 /// Writes the images of one backup. Fails with [`Damage`](crate::Damage) if the sums of a base turn out damaged; a new
-/// plan avoids that base.
+/// plan avoids that base. The backup `closes` the branches whose heads are in these files.
 pub fn write(
     directory: &mut Directory,
     mut plans: Vec<(Plan, impl Source)>,
     description: &str,
-    options: Options,
+    closes: &[String],
+    options: &Options,
 ) -> Result<Vec<Written>> {
     let key = blake3::hash(description.as_bytes()).to_hex()[..32].to_owned();
     plans.iter_mut().for_each(|(plan, _)| plan.image.description = Some(key.clone()));
-    let mut begun = directory.manifest().clone();
-    begun.images.extend(plans.iter().map(|(plan, _)| plan.image.clone()));
-    begun.descriptions.insert(key, description.into());
-    begun.check_room()?;
     // It exists before the manifest names the files. So a writer that removes them removes it too.
     let ending = directory.draft()?;
-    directory.change(|manifest| *manifest = begun)?;
+    directory.change(|manifest| {
+        plans.iter().for_each(|(plan, _)| manifest.add(plan.image.clone()));
+        manifest.descriptions.insert(key, description.into());
+    })?;
     let written =
         plans.into_iter().map(|(plan, mut source)| write_image(directory, plan, &mut source, options));
-    // A lost lock explains any other error, such as a file that has vanished.
-    let written =
-        written.collect::<Result<Vec<_>>>().or_else(|error| directory.check_current().and(Err(error)))?;
-    directory.change_through(&ending, |manifest| {
-        manifest.images.truncate(manifest.images.len() - written.len());
-        manifest.images.extend(written.iter().map(|one| one.image.clone()));
+    let written = written.collect::<Result<Vec<_>>>().or_else(|error| {
+        // A lost lock explains any other error, such as a file that has vanished.
+        directory.check_current()?;
+        Err(if room::explains(&error, directory.path()) { error.context(NoRoom) } else { error })
     })?;
+    let images = Vec::from_iter(written.iter().map(|one| one.image.clone()));
+    directory.change_through(&ending, |manifest| manifest.finish(&images, closes))?;
     Ok(written)
 }
 
@@ -96,24 +121,27 @@ fn write_image(
     directory: &Directory,
     plan: Plan,
     source: &mut dyn Source,
-    options: Options,
+    options: &Options,
 ) -> Result<Written> {
     let image = &plan.image;
     let path = directory.path().join(&plan.image.file);
     let mut progress = Progress::new(format!("backing up {}", image.volume), image.size);
     let cluster = choose_cluster(image, source)?;
-    let begun = Instant::now();
+    let mut begun = Instant::now();
     let unwritten = || format!("cannot write {}", path.display());
     let mut writer =
         ImageWriter::begin(directory, plan, cluster, options.compresses).with_context(unwritten)?;
     while let Some(run) = source.next(cluster)? {
         progress.count(&run);
+        let bytes = if matches!(run, Run::Data { .. }) { run.size() } else { 0 };
+        writer.check_room(bytes)?;
         writer.write(run).with_context(unwritten)?;
-        let due = (u128::from(progress.data_bytes()) * 1000).checked_div(options.rate.into()).unwrap_or(0);
-        while let Some(left) = Duration::from_millis(due as u64).checked_sub(begun.elapsed()) {
+        let due = options.pay(bytes, begun);
+        while let Some(left) = due.checked_duration_since(Instant::now()) {
             go_on(directory.interrupt())?;
             std::thread::sleep(left.min(PAUSE_MAX));
         }
+        begun = Instant::now();
     }
     writer.finish().with_context(unwritten)
 }
@@ -186,6 +214,16 @@ impl<'d> ImageWriter<'d> {
         let served = Served::for_writing(directory, &file, compresses)?;
         let sums = SumsWriter::new(Rc::new(directory.begin_sums(image)?), image)?;
         Ok(Self { directory, plan, cluster, served, sums, end: 0, changed_bytes: 0 })
+    }
+
+    /// Fails if `more` bytes would take from the reserve. The free room does not show the writes that are under way.
+    fn check_room(&mut self, more: u64) -> Result<()> {
+        let under_way = qemu::WRITES_MAX as u64 * PIECE_BYTES_MAX.max(self.cluster);
+        if self.directory.check_room(more + under_way).is_err() {
+            self.served.settle(0)?;
+            self.directory.check_room(more)?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, run: Run) -> Result<()> {
@@ -279,6 +317,7 @@ impl<'d> ImageWriter<'d> {
 
     /// Reads the complete and stable file back, and gives it its name.
     fn finish(self) -> Result<Written> {
+        let base_bytes = self.plan.base_bytes();
         let Self { directory, plan: Plan { image, why, .. }, cluster, served, sums, changed_bytes, .. } =
             self;
         let file = partial(&image.file);
@@ -296,8 +335,10 @@ impl<'d> ImageWriter<'d> {
             judged(proof())?.ok().flatten().context("it does not read back as it was written")?;
         directory.finish_sums(&image)?;
         directory.rename(&file, &image.file)?;
+        // The blocks that this image replaces count twice, until the next one.
+        let full_bytes = base_bytes.saturating_add(file_bytes);
         Ok(Written {
-            image: Image { kept: true, file_bytes, file_hash: Some(hash), ..image },
+            image: Image { kept: true, file_bytes, full_bytes, file_hash: Some(hash), ..image },
             changed_bytes,
             why,
         })

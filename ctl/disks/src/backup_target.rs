@@ -53,7 +53,13 @@ pub fn check(dir: &Path, plan: &str, mark: &str) -> io::Result<()> {
 /// The mark of `dir`, if it is that of another cluster than `cluster`.
 #[must_use]
 pub fn foreign_mark(dir: &Path, cluster: u128) -> Option<String> {
-    read(dir).ok()?.filter(|found| !found.starts_with(&owner(cluster)))
+    read(dir).ok()?.filter(|found| !is_of(found, cluster))
+}
+
+/// Whether this `cluster` has made the `mark`.
+#[must_use]
+pub fn is_of(mark: &str, cluster: u128) -> bool {
+    mark.starts_with(&owner(cluster))
 }
 
 /// What becomes of the mark of another cluster.

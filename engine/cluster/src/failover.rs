@@ -158,7 +158,7 @@ impl Failover {
         let Some((_, to)) = best else {
             self.waiting.remove(&volume.id);
             return Err(Refused::NotInSync(format!(
-                "every member restarted and none is eligible ({}); bring one back, or force one",
+                "every member restarted and none is eligible ({}); bring one back, or force one that has data",
                 refused.join("; ")
             )));
         };

@@ -85,6 +85,8 @@ impl Level {
     pub const FORMER_OWNERS: Self = Self::ISSUERS;
     /// Volumes record their wishes, and the leader carries out jobs.
     pub const JOBS: Self = Self::ISSUERS;
+    /// Backups have owners and branches, and the cluster remembers protection that is gone.
+    pub const BRANCHES: Self = Self::ISSUERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::ISSUERS;
 }

@@ -7,6 +7,7 @@
 //! level has them.
 
 mod addrs;
+pub mod ancestry;
 pub mod backups;
 pub mod bursts;
 mod changes;
@@ -25,6 +26,7 @@ pub(crate) mod notices;
 pub mod placement;
 pub mod plans;
 pub mod pools;
+pub mod protection;
 pub(crate) mod requests;
 pub(crate) mod schedules;
 pub mod security;
@@ -48,6 +50,7 @@ pub use crate::database_id::DatabaseId;
 use crate::level::Level;
 use crate::shared::Shared;
 use crate::shared_map::SharedMap;
+use ancestry::Ancestry;
 use backups::BackupRecord;
 use bursts::Burst;
 use findings::Findings;
@@ -60,6 +63,7 @@ use names::Names;
 use notices::Outbox;
 use plans::Plans;
 use pools::Pools;
+use protection::Protection;
 use requests::{Applied, RequestId};
 use schedules::Schedule;
 use security::Security;
@@ -512,6 +516,12 @@ pub struct ClusterState {
     /// What is known of the backups of each volume that is backed up.
     #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
     pub backups: SharedMap<VolumeId, BackupRecord>,
+    /// The backups that each volume goes on from; empty below [`Level::BRANCHES`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
+    pub ancestry: SharedMap<VolumeId, Ancestry>,
+    /// Protection that is gone; unused below that level.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Protection::is_unused")]
+    pub protection: Protection,
     /// Backup plans.
     #[serde(default, with = "codec::later", skip_serializing_if = "Plans::is_unused")]
     pub plans: Plans,
@@ -575,6 +585,8 @@ impl Default for ClusterState {
             written: SharedMap::new(),
             pools: Pools::default(),
             backups: SharedMap::new(),
+            ancestry: SharedMap::new(),
+            protection: Protection::default(),
             plans: Plans::default(),
             jobs: Jobs::default(),
             services: Services::default(),

@@ -332,6 +332,12 @@ mutations! {
     L6 = "l6",
     /// L7: a dry run takes its warnings from the present replicas, and not from the planned ones (`Outlook::of`).
     L7 = "l7",
+    /// B1: a rule also removes the scheduled backups of other owners (`Terms::owns`).
+    B1 = "b1",
+    /// B2: a volume that knows any backup of a branch goes on with that branch, however old it is (`History::course`).
+    B2 = "b2",
+    /// B3: health advises to choose a branch that has no backup yet (`forked`).
+    B3 = "b3",
 }
 
 impl Mutation {
@@ -415,7 +421,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 37 + 43 + 18 + 36 + 7);
+        assert_eq!(Mutation::ALL.len(), 37 + 43 + 18 + 36 + 7 + 3);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

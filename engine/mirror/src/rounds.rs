@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Pairing, RecoveryPoint, Role, Step};
+use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Outline, Pairing, RecoveryPoint, Role, Step};
 use blkrepl_cluster::service::short_line;
 use blkrepl_core::types::Fingerprint;
 
@@ -275,8 +275,12 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.link.send(Message::Standing(Box::new(own.clone()))).await?;
         let Message::Standing(far) = self.receive().await? else { return Err(unexpected("its standing")) };
         check_fit(record, &own, &far, self.far_count)?;
-        if own.outline.is_some() && far.outline != record.roster.far {
-            self.commit(Step::Outlined(far.outline.clone())).await?;
+        if let Some(own) = &own.outline {
+            let kept = |far: Outline| if own.site.is_some() { far } else { far.without_protection() };
+            let outline = far.outline.clone().map(kept);
+            if outline != record.roster.far {
+                self.commit(Step::Outlined(outline)).await?;
+            }
         }
         let time = self.site.now();
         self.site.report(|report| {

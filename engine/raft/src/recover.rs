@@ -242,6 +242,7 @@ fn rewrite(
     state.pools.keep_only(me, |volume| state.volumes.contains_key(volume));
     // The files of a replica that was removed from a volume are now the last copy of that volume.
     state.pools.leftovers.retain(|left| !volumes.contains_key(&left.volume));
+    state.ancestry.retain(|volume, _| state.volumes.contains_key(volume));
     state.backups.retain(|volume, _| state.volumes.contains_key(volume));
     state.written.retain(|volume, _| state.volumes.contains_key(volume));
     let nodes = BTreeMap::from([(me.0, RaftNode { database, addr })]);

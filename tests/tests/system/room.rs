@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::mount::{self, SmallDisk};
-use blkrepl_tests::proc::{Finished, refused};
+use blkrepl_tests::proc::{Finished, missing, refused};
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
+use rustix::process::Signal;
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
@@ -158,5 +159,73 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
             &ask(fleet, "volume create two --size 1MiB --copies 2 --pool fast")?,
             &["n2: cannot write to"],
         )
+    });
+}
+
+#[test]
+fn restores_increments_and_backups_leave_room_and_a_new_disk_is_refilled() {
+    if let Some(reason) = mount::unavailable().or_else(|| missing(&["qemu-img", "qemu-nbd", "setpriv"])) {
+        return skipped("room_in_place", &reason);
+    }
+    let scratch = scratch_dir().expect("a directory for the disk");
+    let small =
+        SmallDisk::mount(&scratch.path().join("image"), 96 * MIB, &scratch.path().join("small")).unwrap();
+    with_fleet("room_in_place", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        fleet.wait_part("n1")?;
+        let [large, backups, stream] =
+            ["large", "backups", "stream"].map(|name| fleet.home(name).display().to_string());
+        fs::create_dir(&large)?;
+        must(fleet, &format!("pool add large --on n1 --dir {large}"))?;
+        must(fleet, "volume create source --size 48MiB --replicas n1")?;
+        must(fleet, "snapshot create source@blank")?;
+        let mut client = connect_any(&fleet.targets_of("source", &["n1"]), FAILOVER_LIMIT)?;
+        (0..48).try_for_each(|at| client.write(at * MIB, &vec![7; 1 << 20]))?;
+        drop(client);
+        must(fleet, "snapshot create source@full")?;
+        must(fleet, &format!("backup source --to {backups}"))?;
+        for pool in ["small", "twin"] {
+            fs::create_dir(small.path().join(pool))?;
+            must(fleet, &format!("pool add {pool} --on n1 --dir {}", small.path().join(pool).display()))?;
+        }
+        must(fleet, "volume create live --size 50MiB --pool twin")?;
+        wait_for("the promise", SYNC_LIMIT, || {
+            ensure!(must(fleet, "status --json")?.contains(&format!("\"promised_bytes\": {}", 50 * MIB)));
+            Ok(())
+        })?;
+        let beside = format!("backup source --to {} --no-compress", small.path().join("backups").display());
+        refused(&ask(fleet, &beside)?, &["shares its disk with volumes"])?;
+
+        must(fleet, &format!("snapshot send source@blank --to {stream}"))?;
+        must(fleet, &format!("snapshot receive thin --from {stream} --pool small"))?;
+        fs::write(small.path().join("ballast"), vec![1; 34 << 20])?;
+        must(fleet, &format!("snapshot send source@full --since blank --to {stream}.2"))?;
+        refused(
+            &ask(fleet, &format!("snapshot receive thin --from {stream}.2"))?,
+            &["stay free for the volumes there"],
+        )?;
+        let restore = ask(fleet, &format!("restore --from {backups} --as thin --in-place"))?;
+        refused(&restore, &["stay free for the volumes there", "Nothing was changed"])?;
+
+        fleet.join("n2", "n1", &[])?;
+        fleet.join("n3", "n1", &["--witness"])?;
+        let disk = fleet.home("disk");
+        let add = format!("pool add large --on n2 --dir {}", disk.display());
+        fs::create_dir(&disk)?;
+        must(fleet, &add)?;
+        fs::remove_file(disk.join(".blkrepl-pool"))
+            .and_then(|()| fs::create_dir(disk.join(".blkrepl-pool")))?;
+        fleet.end("n2", Signal::KILL).and_then(|()| fleet.serve("n2"))?;
+        has_finding(fleet, "pool_unusable")?;
+        fs::remove_dir(disk.join(".blkrepl-pool"))?;
+        must(fleet, &format!("{add} --replaced"))?;
+        must(fleet, "volume add-replica source --on n2")?;
+        fleet.end("n2", Signal::KILL)?;
+        fs::remove_dir_all(&disk).and_then(|()| fs::create_dir(&disk))?;
+        fleet.serve("n2")?;
+        has_finding(fleet, "replica_failed")?;
+        must(fleet, &format!("{add} --replaced"))?;
+        wait_for("the copy", SYNC_LIMIT, || fleet.status("n1")?.volume("source")?.all_in_sync())
     });
 }

@@ -1,25 +1,35 @@
 //! The rules for the findings about backups, and about what is not protected.
 
 use blkrepl_cluster::Level;
+use blkrepl_core::mutation::{Mutation, mutated};
 
-use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
-use crate::backups::TargetStatus;
+use super::{FindingKind as K, listed};
+use crate::backups::{Guard, OpenFork, Removal, TargetStatus};
 use crate::services::ServiceView;
+use crate::size::bytes;
 use crate::time::span;
-use crate::{StatusView, VolumeView};
+use crate::{StatusView, VolumeView, when};
+
+/// More volumes than this have shared a plan by a label, and not one instant.
+const GROUP_MAX: usize = 16;
+
+/// Judges one target of the volume with a name.
+type Rule<'a> = &'a dyn Fn(&str, &TargetStatus) -> Option<Found>;
 
 /// The findings about the backups of one volume. Each tells of one target, and names the others with the same trouble.
 pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> {
     let name = &volume.name;
     let mut found = Vec::new();
     let has_targets = status.feature_level >= Level::PLANS.into();
-    for rule in [damaged, failed, overdue, missing] {
+    let forks = |_: &str, target: &TargetStatus| forked(status, volume, target);
+    let rules: [Rule<'_>; 7] = [&forks, &damaged, &failed, &overdue, &missing, &rule_changed, &room_low];
+    for rule in rules {
         let mut all = volume.targets().iter().filter_map(|target| Some((target, rule(name, target)?)));
         let Some((target, (kind, mut text, mut advice))) = all.next() else { continue };
         text.extend(all.map(|(other, _)| format!("; likewise in {}", other.place)));
-        if target.plan.is_none() {
+        if target.plan.is_none() && ![K::BackupsForked, K::BackupRuleChanged].contains(&kind) {
             let place = if has_targets { format!(" --to {}", quoted(&target.place)) } else { String::new() };
             advice += &format!("; if these backups are given up, `blkrepl backup forget {name}{place}`");
         }
@@ -35,10 +45,13 @@ pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> 
         let all = mirror_of(status, name).into_iter().flat_map(|mirror| &mirror.volumes);
         all.filter_map(|other| status.volume(other)).flat_map(VolumeView::targets).any(|it| it.plan.is_some())
     };
-    if (status.requires_backups || is_left_out()) && !volume.has_regular_backups() && !is_excused() {
-        let user = status.services.iter().find(|service| service.volumes.contains(name));
-        let advice =
-            format!("`blkrepl backup plan {} --to DIR` makes one", user.map_or(name, |user| &user.name));
+    if is_excused() {
+        return found;
+    }
+    found.extend(lost(status, volume));
+    let is_told = volume.lost_protection.contains_key(&Guard::Backups);
+    if (status.requires_backups || is_left_out()) && !volume.has_regular_backups() && !is_told {
+        let advice = format!("`{}` makes one", plan_command(status, name, &[name]));
         found.push((K::Unprotected, format!("volume {name} has no backup plan"), advice));
     }
     found
@@ -48,6 +61,115 @@ pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> 
 pub fn quoted(path: &str) -> String {
     let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-+@:,=".contains(c));
     if is_plain { path.into() } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}
+
+/// The command that makes a new plan for the service of the volume `name`, or else for these `volumes`.
+fn plan_command(status: &StatusView, name: &String, volumes: &[&String]) -> String {
+    let user = status.services.iter().find(|service| service.volumes.contains(name));
+    let subject = user.map_or(name, |user| &user.name);
+    // A plan keeps its name when its volume is renamed.
+    let is_taken =
+        status.volumes.iter().flat_map(VolumeView::targets).any(|it| it.plan.as_ref() == Some(subject));
+    let plan = if is_taken { format!("{subject}-new") } else { subject.clone() };
+    let flag = match user {
+        Some(_) if is_taken => format!(" --service {subject}"),
+        None if is_taken || volumes.len() > 1 => {
+            format!(" --volumes {}", Vec::from_iter(volumes.iter().map(|it| it.as_str())).join(","))
+        }
+        _ => String::new(),
+    };
+    format!("blkrepl backup plan {plan}{flag} --to DIR")
+}
+
+fn lost(status: &StatusView, volume: &VolumeView) -> Option<Found> {
+    let name = &volume.name;
+    let lost = &volume.lost_protection;
+    let backed_up_with = || {
+        let had_the_same =
+            |it: &&VolumeView| it.lost_protection.get(&Guard::Backups) == lost.get(&Guard::Backups);
+        let group = Vec::from_iter(status.volumes.iter().filter(had_the_same).map(|it| &it.name));
+        if group.len() <= GROUP_MAX { group } else { vec![name] }
+    };
+    let command = |guard: &Guard| match guard {
+        Guard::Backups => format!("`{}`", plan_command(status, name, &backed_up_with())),
+        Guard::Schedule => format!("`blkrepl snapshot schedule {name} --keep RULES`"),
+        Guard::Mirror => "`blkrepl mirror --help`".into(),
+        Guard::Grants => format!("`blkrepl volume grant {name} --to HOST`"),
+    };
+    let text =
+        format!("volume {name} has lost what protected its data: {}", listed(&Vec::from_iter(lost.values())));
+    let commands = Vec::from_iter(lost.keys().map(command)).join(", ");
+    let advice = format!("set that up again: {commands}");
+    (!lost.is_empty()).then_some((K::ProtectionLost, text, advice))
+}
+
+/// The command that backs a volume up to a target now.
+fn backup_command(name: &str, target: &TargetStatus) -> String {
+    match &target.plan {
+        Some(plan) => format!("blkrepl backup run {plan}"),
+        None => format!("blkrepl backup {name} --to {}", quoted(&target.place)),
+    }
+}
+
+fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Option<Found> {
+    let name = &volume.name;
+    let OpenFork { own, other, whole } = target.holding.fork.as_deref()?;
+    if mirror_of(status, name).is_some_and(is_standby) {
+        return None;
+    }
+    let place = quoted(&target.place);
+    let text = format!(
+        "volume {name} does not go on from the backup {other} in {}: a machine or the directory has gone back in time, \
+         or another site backs up there",
+        target.place
+    );
+    let own = own.as_ref().or(mutated(Mutation::B3).then_some(other));
+    let advice = match own {
+        Some(own) => format!("if this volume is right, `blkrepl backup choose {place} {own}`"),
+        None if target.runs.failure.is_some() => {
+            "the next backup that succeeds saves this volume beside that one".into()
+        }
+        None => format!("`{}` saves this volume beside that backup", backup_command(name, target)),
+    };
+    // Only the source of a mirror restores.
+    let restore = match whole {
+        Some(whole) if !target.is_suspended => {
+            format!("; if that backup is right, `blkrepl restore --from {place} --at {whole} --in-place`")
+        }
+        _ => String::new(),
+    };
+    Some((K::BackupsForked, text, advice + &restore))
+}
+
+fn rule_changed(name: &str, target: &TargetStatus) -> Option<Found> {
+    let Removal { plan, former, keep, count, time } = target.holding.removal.as_deref()?;
+    if target.is_suspended || plan.is_some() && *plan != target.plan {
+        return None;
+    }
+    let text = format!(
+        "the changed rule --keep {keep} removes {count} of the backups of volume {name} in {} after {}",
+        target.place,
+        when::shown(*time)
+    );
+    let advice = match plan {
+        Some(plan) => format!(
+            "`blkrepl backup plan {plan} --keep {former}` keeps them, and `blkrepl backup plan {plan} --yes` removes \
+             them now"
+        ),
+        None => format!("to keep them, give the timer or script --keep {former} again"),
+    };
+    Some((K::BackupRuleChanged, text, advice))
+}
+
+fn room_low(name: &str, target: &TargetStatus) -> Option<Found> {
+    let needed = bytes(target.holding.lacks_room_for?);
+    let text =
+        format!("{} has no room for the next full backup of volume {name}, about {needed}", target.place);
+    let advice =
+        "increments go on as long as they fit; enlarge the storage. Removing backups frees only the \
+                  files that no other backup rests on"
+            .into();
+    (!target.is_suspended).then_some((K::BackupRoomLow, text, advice))
 }
 
 fn damaged(name: &str, target: &TargetStatus) -> Option<Found> {
@@ -85,6 +207,7 @@ fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
     let text =
         format!("the last good backup of volume {name} is {age}, and one is due every {}", span(interval));
     let advice = match &target.plan {
+        _ if runs.failure.is_some() => "mend the cause of the failed backup".into(),
         Some(plan) => format!("{place} may be slow or hang; `blkrepl backup run {plan}` shows that"),
         None => format!("check the timer that backs it up to {place}"),
     };

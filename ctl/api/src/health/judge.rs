@@ -382,7 +382,9 @@ impl Judge<'_> {
             self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice);
         } else if !volume.serving && !rolls_back {
             let note = volume.note.as_deref().unwrap_or("it has no primary");
-            self.add(K::NotServed, name, format!("volume {name} is not served: {note}"), why);
+            let advice = crate::recovery::way_back(self.status, volume)
+                .map_or(why.clone(), |way| format!("{way}; {why}"));
+            self.add(K::NotServed, name, format!("volume {name} is not served: {note}"), advice);
         } else if volume.replicas.len() > 1 {
             self.copies(volume, &why);
         }

@@ -7,6 +7,7 @@ use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::{from_value, json};
 
 use super::{FindingKind as K, Loss, Losses, judge_with_record};
+use crate::backups::{Guard, OpenFork, Removal};
 use crate::checksums::{BadRange, ChecksumView};
 use crate::fixture::{backup, cluster, flawed, inventory, mirror, resync, schedule, snapshots};
 use crate::hosts::HostView;
@@ -94,6 +95,8 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::BackupFailed | K::BackupOverdue | K::BackupDamaged | K::BackupMissing => {
             volume.backup = Some(backups(kind))
         }
+        K::BackupsForked | K::BackupRuleChanged | K::BackupRoomLow => volume.backup = Some(backups(kind)),
+        K::ProtectionLost => volume.lost_protection = [(Guard::Mirror, "the mirror shop".into())].into(),
         K::Unprotected | K::HalfProtected => expose(kind, status),
         K::MirrorSplit => status.mirrors.push(mirror(MirrorRole::Superseded, Some(45))),
         K::MirrorSwitching => status.mirrors.push(mirror(MirrorRole::Leaving, Some(45))),
@@ -199,6 +202,16 @@ fn backups(kind: K) -> crate::backups::BackupStatus {
     let days = if kind == K::BackupOverdue { 2 } else { 1 };
     let mut status = backup(days * 86_400, (kind == K::BackupFailed).then_some("the disk is full"));
     status.targets[0].holding.damage = (kind == K::BackupDamaged).then(|| "a file is missing".into());
+    let holding = &mut status.targets[0].holding;
+    let fork = OpenFork {
+        own: Some("v00@b.qcow2".into()),
+        other: "v00@a.qcow2".into(),
+        whole: Some("v00@a.qcow2".into()),
+    };
+    holding.fork = (kind == K::BackupsForked).then(|| fork.into());
+    let removal = Removal { plan: None, former: "7x1d".into(), keep: "1x1d".into(), count: 6, time: 86_400 };
+    holding.removal = (kind == K::BackupRuleChanged).then(|| removal.into());
+    holding.lacks_room_for = (kind == K::BackupRoomLow).then_some(1 << 30);
     status.targets[0].runs.last.take_if(|_| kind == K::BackupMissing);
     status
 }

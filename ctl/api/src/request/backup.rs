@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backups::Holding;
+use crate::backups::{Deed, Guards, Holding};
 use crate::plans::PlanSpec;
 
 /// Record that a backup has ended, so that the status shows its age and health warns of a failed or missing one.
@@ -40,6 +40,33 @@ pub struct BackupFound {
     pub holdings: BTreeMap<String, Holding>,
 }
 
+/// Ask which backups of a directory some volumes go on from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BackupAncestry {
+    /// The id in the directory's manifest.
+    pub directory: String,
+    /// The ids of the volumes.
+    pub ids: Vec<String>,
+}
+
+/// Record that a volume was backed up to a directory, or is being restored from there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BackupDid {
+    /// The id in the directory's manifest.
+    pub directory: String,
+    /// The ids of the volumes.
+    pub ids: Vec<String>,
+    /// What has happened.
+    pub deed: Deed,
+    /// What has protected the volumes when they were backed up. Health warns until they have that again.
+    #[serde(default)]
+    pub had: Guards,
+}
+
 /// Forget the backups of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -65,6 +92,12 @@ pub struct BackupPlan {
     /// The directory at the plan's path is its target from now on, although it has no mark, or another cluster's.
     #[serde(default)]
     pub replaced: bool,
+    /// A changed rule removes backups at once, and not only after a day.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
+    /// The plan that this one replaces. It hands on the mark of its directory, which may be unmounted now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<String>,
 }
 
 /// Remove a backup plan. Its backups stay.

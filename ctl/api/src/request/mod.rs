@@ -37,6 +37,7 @@ use self::roles::Reach::{self, Hosts, Local, Operators, Provisioners};
 pub use self::schedule::*;
 pub use self::snapshot::*;
 pub use self::volume::*;
+use crate::backups::AncestryView;
 use crate::capacity::CapacityView;
 use crate::changes::VolumeChange;
 use crate::checksums::AcceptView;
@@ -204,8 +205,10 @@ requests! {
     HealthUnaccept { risk, subject } -> Done, Change, FullNode, Operators;
     BackupRecord { volume, time, place, failure, due_within } -> Done, Change, FullNode, Operators;
     BackupFound { place, holdings: _ } -> Done, Change, FullNode, Operators;
+    BackupAncestry { directory, ids } -> Vec<AncestryView>, Inspect, FullNode, Operators;
+    BackupDid { directory, ids, deed: _, had: _ } -> Done, Change, FullNode, Operators;
     BackupForget { volume, place } -> Done, Change, FullNode, Operators;
-    BackupPlan { name, plan, replaced } -> Done, Change, FullNode, Local;
+    BackupPlan { name, plan, replaced, confirmed, former } -> Done, Change, FullNode, Local;
     BackupUnplan { name } -> Done, Change, FullNode, Operators;
     BackupPlans { name } -> Vec<PlanView>, Look(Nowhere), AnyNode, Operators;
     BackupRequire { on } -> Done, Change, FullNode, Operators;
@@ -234,6 +237,7 @@ requests! {
         if_missing, from, blank, dry_run, fill, fill_bytes: _
     } -> Done, Change, FullNode, Provisioners;
     VolumeAdopt { new, adopt } -> Done, Change, FullNode, Local;
+    VolumeRenew { volume, id, fill: _, lost, dry_run } -> Done, Change, FullNode, Operators;
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode, Provisioners;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode, Local;
     VolumeCopies { volume, copies, nodes, dry_run } -> Done, Change, FullNode, Provisioners;

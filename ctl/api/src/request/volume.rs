@@ -129,6 +129,25 @@ pub struct VolumeFill {
     pub fill_bytes: Option<u64>,
 }
 
+/// Give a volume that has lost all its copies blank replicas, and begin the fill that brings its content back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRenew {
+    /// Name of the volume.
+    pub volume: String,
+    /// Its id, as the status shows it.
+    pub id: String,
+    /// The unfinished fill, which keeps clients from the blank content.
+    pub fill: Fill,
+    /// Also give up the replicas whose nodes do not answer, and those that still have files.
+    #[serde(default)]
+    pub lost: bool,
+    /// Only say what would be done.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
 /// Delete a volume whose disks go back to DRBD.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -24,7 +24,7 @@ fn a_block_is_lost_only_for_the_backups_that_have_not_replaced_it() {
     rig.write(7..8);
     let third = rig.back_up().image;
     assert!(rig.restore(&second, false).unwrap_err().is::<Damage>());
-    assert_eq!(Vec::from_iter(rig.open().problems().into_keys()), [&full.file, &second.file]);
+    assert_eq!(Vec::from_iter(rig.open().listing().problems.into_keys()), [&full.file, &second.file]);
     let losses = check(&rig.open()).unwrap().losses;
     assert_eq!(
         Vec::from_iter(losses.iter().map(|(file, loss)| (file, blocks(loss)))),
@@ -62,8 +62,7 @@ fn pruning_spares_the_last_whole_backup() {
     rig.keep = None;
     let full = rig.back_up().image;
     rig.spoil(&full, 3);
-    let scope = Scope { volume_ids: &["1"], is_scheduled: false };
-    prune(&mut rig.open(), scope, &"1x1h".parse().unwrap(), rig.now).unwrap();
+    rig.prune(&mut rig.open(), Some("1x1h"));
     assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.id)), [whole.id, full.id]);
     assert_eq!(rig.restore(&whole, false).unwrap(), None);
 }
@@ -79,8 +78,7 @@ fn a_backup_on_a_file_that_a_restore_has_found_damaged_takes_no_place() {
     rig.back_up();
     rig.spoil(&full, 3);
     assert!(rig.restore(&full, false).unwrap_err().is::<Damage>());
-    let scope = Scope { volume_ids: &["1"], is_scheduled: false };
-    prune(&mut rig.open(), scope, &"1x1h".parse().unwrap(), rig.now).unwrap();
+    rig.prune(&mut rig.open(), Some("1x1h"));
     assert_eq!(rig.listed()[0].id, whole.id);
 }
 
@@ -92,7 +90,7 @@ fn an_outdated_manifest_hides_no_backup() {
     rig.back_up();
     fs::write(rig.path.join("manifest.json"), old).unwrap();
     assert_eq!(rig.listed().len(), 2);
-    assert!(check(&Directory::for_listing(&rig.path).unwrap()).unwrap().files[0].contains("out of date"));
+    assert!(check(&rig.read()).unwrap().files[0].contains("out of date"));
     rig.check_all();
 }
 
@@ -117,7 +115,7 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
         start.back_up();
     }
     let mut files = start.files();
-    files.remove("lock");
+    files.retain(|name, _| name != "lock" && !name.ends_with(".qcow2.json"));
     for round in 0..rounds(70) {
         let mut rig = start.clone();
         rig.draws += (round + 1) << 16;
@@ -138,13 +136,16 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
             .filter(|name| name.ends_with(".damaged"))
             .for_each(|name| fs::remove_file(rig.path.join(name)).unwrap());
         if round % 3 != 0 {
-            let findings = check(&Directory::for_listing(&rig.path).unwrap()).unwrap();
+            let findings = check(&rig.read()).unwrap();
             // A manifest means the same with a capital letter in a hash.
             assert!(
                 !findings.files.is_empty() || name.starts_with("manifest"),
                 "the check has found nothing"
             );
-            let holding = Survey::new(&rig.open(), None, rig.now).holding(rig.volume_id);
+            let survey = |it: &Directory| {
+                Survey::new(it.listing(), it.surroundings(0), rig.now).holding(&rig.evidence(), &[])
+            };
+            let holding = survey(&rig.open());
             let is_told = holding.damage.is_some() || holding.count == rig.listed().len();
             let restorable =
                 rig.listed().into_iter().filter(|image| is_whole(&rig, image)).map(|image| image.time);

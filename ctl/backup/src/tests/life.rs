@@ -154,8 +154,8 @@ fn a_backup_is_as_proven_as_its_oldest_file_and_a_check_is_due_by_that() {
     let [full, _] = [(); 2].map(|()| rig.back_up().image.time);
     let directory = rig.open();
     let at = |now| {
-        let survey = Survey::new(&directory, None, now);
-        (survey.holding("1").proven, survey.is_check_due(DAY, now))
+        let survey = Survey::new(directory.listing(), directory.surroundings(0), now);
+        (survey.holding(&rig.evidence(), &[]).proven, survey.is_check_due(DAY))
     };
     assert_eq!([at(full + DAY - 1), at(full + DAY)], [(Some(full), false), (Some(full), true)]);
     directory.note_check(full + 3 * DAY).unwrap();
@@ -167,7 +167,7 @@ fn a_backup_is_as_proven_as_its_oldest_file_and_a_check_is_due_by_that() {
 fn the_lock_of_a_deleted_file_does_not_count() {
     let dir = tempfile::tempdir().unwrap();
     let open = || fs::File::create(dir.path().join("lock")).unwrap();
-    let take = |file| directory::take_lock(dir.path(), file, fs::File::try_lock, &Default::default());
+    let take = |file| directory::take_lock(dir.path(), file, &Default::default());
     let waiting = open();
     fs::remove_file(dir.path().join("lock")).unwrap();
     let _other = take(open()).unwrap();

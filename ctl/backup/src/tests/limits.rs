@@ -25,8 +25,7 @@ fn a_backup_that_the_manifest_has_no_room_for_changes_nothing() {
     let plan = Plan::new(&mut directory, image, Wish::default(), |_| false).unwrap();
     let changes = Changes { now: Blocks::new(), changed: BTreeSet::new(), size: rig.size };
     let description = "#".repeat(RELEASED_BYTES_MAX - (4 << 20));
-    let written =
-        write(&mut directory, vec![(plan, changes)], &description, Options { compresses: true, rate: 0 });
+    let written = write(&mut directory, vec![(plan, changes)], &description, &[], &Options::new(true, 0));
     assert!(written.is_err_and(|error| error.to_string().contains("too many backups")));
     assert!(rig.files() == before, "the directory has changed");
 }

@@ -42,7 +42,7 @@ impl<F: FnOnce()> Source for Hanging<F> {
 fn back_up_hanging(directory: &mut Directory, time: u64, meanwhile: impl FnOnce()) -> Result<Vec<Written>> {
     let image = Image::new("db", "1", PointId(u128::MAX), time, 16 * BLOCK);
     let plan = Plan::new(directory, image, Wish::default(), |_| false)?;
-    write(directory, vec![(plan, Hanging(Some(meanwhile)))], "", Options { compresses: false, rate: 0 })
+    write(directory, vec![(plan, Hanging(Some(meanwhile)))], "", &[], &Options::new(false, 0))
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_backup_that_wakes_leaves_the_work_of_its_successor_alone() {
     assert!(is_overtaken(written));
     assert!(is_overtaken(delete_unneeded(&mut late)));
     assert!(is_overtaken(delete(&mut late, &[rig.listed()[0].id])));
-    assert!(is_overtaken(check(&late)));
+    assert!(check(&late).unwrap().files.is_empty());
     assert!(rig.files() == left, "the late writer has changed the directory");
     assert_eq!(rig.listed().len(), 2);
     rig.check_all();

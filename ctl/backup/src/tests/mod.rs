@@ -1,6 +1,7 @@
 //! A directory with the machine's qemu-img and qemu-nbd, a volume in memory, and a clock that the test sets.
 
 mod damage;
+mod files;
 mod life;
 mod limits;
 mod lost_lock;
@@ -13,6 +14,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
+use blkrepl_api::backups::AncestryView;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::Run;
@@ -115,7 +117,7 @@ impl Rig {
                 every_s: Default::default(),
                 wish: Default::default(),
                 keep: Default::default(),
-                format: Format::Second,
+                format: Format::Third,
                 taken: Default::default(),
                 bookmarks: Default::default(),
                 draws,
@@ -149,14 +151,37 @@ impl Rig {
         Directory::for_writing(&self.path, self.format, &Interrupt::default()).unwrap()
     }
 
+    fn read(&self) -> Directory {
+        Directory::for_reading(&self.path, &Interrupt::default()).unwrap()
+    }
+
+    fn evidence(&self) -> Evidence {
+        let record = AncestryView { id: self.volume_id.into(), name: "db".into(), ..AncestryView::default() };
+        let bookmark = |id: &PointId| Bookmark { id: *id, time: self.now, is_own: true };
+        Evidence { record, bookmarks: self.bookmarks.iter().map(bookmark).collect() }
+    }
+
+    fn owner(&self) -> Owner {
+        self.every_s.map_or(Owner::Hand, Owner::Timer)
+    }
+
+    fn prune(&self, directory: &mut Directory, keep: Option<&str>) {
+        let keep = keep.map(|keep| keep.parse().unwrap());
+        let terms = Terms { owner: self.owner(), keep, has_consent: true, has_plan: false };
+        prune(directory, &terms, &[self.evidence()], self.now).unwrap();
+    }
+
     /// Lets an hour pass, and does what `blkrepl backup` does.
     fn back_up(&mut self) -> Written {
         self.now += HOUR;
         let mut directory = self.open();
         let mut take = || {
             let id = PointId(self.below(u64::MAX).into());
-            let image =
-                Image { every_s: self.every_s, ..Image::new("db", self.volume_id, id, self.now, self.size) };
+            let mut image = Image::new("db", self.volume_id, id, self.now, self.size);
+            image.every_s = self.every_s;
+            image.owner = Some(self.owner());
+            let evidence = self.evidence();
+            let closes = History::of(directory.manifest()).course(&evidence).stamp(&evidence, &mut image);
             let plan = Plan::new(&mut directory, image, self.wish, |id| self.bookmarks.contains(&id))?;
             let old = plan.since().map(|since| &self.taken[&since]);
             let changed =
@@ -166,40 +191,26 @@ impl Rig {
                 changed: changed.map(|(block, _)| *block).collect(),
                 size: self.size,
             };
-            Ok(write(
-                &mut directory,
-                vec![(plan, changes)],
-                "[volume.db]",
-                Options { compresses: true, rate: 0 },
-            )?
-            .remove(0))
+            Ok(write(&mut directory, vec![(plan, changes)], "[volume.db]", &closes, &Options::new(true, 0))?
+                .remove(0))
         };
         let written = judged(take()).unwrap().or_else(|_| take()).unwrap();
         self.taken.insert(written.image.id, self.blocks.clone());
         self.bookmarks.push(written.image.id);
         let needed = bookmarks(directory.manifest(), written.image.id);
         self.bookmarks.retain(|id| needed.contains(id));
-        let scope = Scope { volume_ids: &[self.volume_id], is_scheduled: self.every_s.is_some() };
-        match self.keep {
-            Some(keep) => drop(prune(&mut directory, scope, &keep.parse().unwrap(), self.now).unwrap()),
-            None => delete_unneeded(&mut directory).unwrap(),
-        }
+        self.prune(&mut directory, self.keep);
         self.taken.retain(|id, _| directory.manifest().images.iter().any(|image| image.id == *id));
         written
     }
 
     fn listed(&self) -> Vec<Image> {
-        Directory::for_listing(&self.path)
-            .unwrap()
-            .backups()
-            .iter()
-            .map(|backup| backup.0[0].clone())
-            .collect()
+        self.read().listing().backups.iter().map(|backup| backup.0[0].clone()).collect()
     }
 
     /// Restores an image. Fails if a block is wrong that the reader does not report, or if it reports a right one.
     fn restore(&self, image: &Image, despite_damage: bool) -> Result<Option<Loss>> {
-        let directory = Directory::for_listing(&self.path)?;
+        let directory = Directory::for_reading(&self.path, &Interrupt::default())?;
         let wanted = &self.taken[&image.id];
         let mut passed = Vec::new();
         let mut wrong = Vec::new();

@@ -5,7 +5,10 @@ use super::*;
 /// Makes the directory one of format 1.
 fn age(rig: &Rig) {
     let mut images = rig.open().manifest().images.clone();
-    images.iter_mut().for_each(|image| image.file_hash = None);
+    for image in &mut images {
+        image.file_hash = None;
+        image.number = 0;
+    }
     for name in rig.files().keys().filter(|name| name.ends_with(".sums") || name.contains("copy")) {
         fs::remove_file(rig.path.join(name)).unwrap();
     }
@@ -15,6 +18,7 @@ fn age(rig: &Rig) {
 
 fn with_old_chain(name: &str) -> Option<(TempDir, Rig)> {
     let (top, mut rig) = Rig::new(name, 67 * BLOCK)?;
+    rig.format = Format::Second;
     rig.blocks.extend((0..60).map(|block| (block, 1 + 2 * block)));
     for _ in 0..4 {
         rig.back_up();
@@ -30,6 +34,7 @@ fn an_old_chain_restores_and_goes_on_without_a_changed_file() {
     let before = rig.files();
     rig.check_all();
     assert_eq!(rig.files(), before, "a check has written something");
+    rig.format = Format::Third;
     assert!(rig.back_up().image.base.is_some());
     let after = rig.files();
     assert!(before.iter().all(|(name, bytes)| name == "manifest.json" || after[name] == *bytes));

@@ -58,8 +58,11 @@ impl WhyArgs {
                 Explained { volume: None, recovery: Some(recovery) }
             }
             view => {
-                let volume = Some(view?);
+                let mut view = view?;
                 let status = self.node.is_none().then(|| invocation.status()).transpose()?;
+                let way = status.as_ref().and_then(|it| recovery::way_back(it, it.volume(&view.volume)?));
+                view.reason.extend(way.map(|way| format!("; {way}")));
+                let volume = Some(view);
                 Explained { volume, recovery: status.and_then(|status| Recovery::of_volume(&status, name)) }
             }
         };

@@ -102,6 +102,7 @@ pub fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplicas {
     let status = ReplicaStatus {
         write_trouble: None,
         failure_cause: None,
+        is_blank: false,
         checksums: None,
         node: NodeId(node),
         epoch: Epoch(4),

@@ -35,6 +35,11 @@ pub struct OwnReplica {
 }
 
 impl OwnReplica {
+    /// True if the replica runs on new files, which have got no data yet.
+    pub fn is_blank(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.is_blank)
+    }
+
     /// The report of a replica that does not run.
     pub fn idle(volume: VolumeId, failure: Option<String>) -> Self {
         Self { volume, status: None, failure, traffic: None, points: None }

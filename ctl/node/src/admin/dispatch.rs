@@ -29,7 +29,7 @@ use crate::operations::status::{of_asker, of_names, patient_status, status};
 use crate::operations::volume::replicas;
 use crate::operations::volume::retry::retried;
 use crate::operations::volume::{
-    adopt, clients, fill, grant, handover, promote, release, rename, resize, settings, snapshot_space,
+    adopt, clients, fill, grant, handover, promote, release, rename, renew, resize, settings, snapshot_space,
     vacate, verify,
 };
 use crate::operations::{
@@ -156,6 +156,8 @@ routes! { |r, cluster, ops, historian, runner|
     BackupRecord => record::record(cluster, r).await,
     BackupForget => record::forget(cluster, r).await,
     BackupFound => record::found(cluster, r).await,
+    BackupAncestry => record::ancestry(&cluster.state(), r),
+    BackupDid => record::did(cluster, r).await,
     BackupPlan => plans::set(ops, r).await,
     BackupUnplan => plans::remove(cluster, &r.name).await,
     BackupPlans => plans::list(&cluster.state(), r.name.as_deref()),
@@ -182,6 +184,7 @@ routes! { |r, cluster, ops, historian, runner|
     PoolRemove => pools::remove(ops, r).await,
     VolumeCreate => clone::create(ops, r).await,
     VolumeAdopt => adopt::create(ops, r).await,
+    VolumeRenew => renew::renew(ops, r).await,
     VolumeFill => fill::set(ops, r).await,
     VolumeRelease => release::release(ops, &r.volume, r.to_drbd).await,
     VolumeCopies => settings::set_copies(ops, r).await,

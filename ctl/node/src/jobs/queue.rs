@@ -10,6 +10,8 @@ use blkrepl_api::Refusal;
 pub(super) struct Pace {
     /// The most turns at one time.
     pub(super) turns_max: usize,
+    /// A turn that has lasted so long counts for an eighth, so that slow work holds up no other.
+    pub(super) slow: Option<Duration>,
     /// The pause after a first failure, and the longest pause. Each further failure doubles the pause.
     pub(super) pause: (Duration, Duration),
 }
@@ -36,6 +38,7 @@ pub(super) struct Turn<K, S> {
 /// The last turn of a piece of work.
 struct Last<S> {
     situation: S,
+    begun: Duration,
     /// `None` while it lasts.
     ended: Option<Duration>,
     failures: u32,
@@ -78,23 +81,32 @@ impl<K: Ord + Clone, S: PartialEq + Clone> Queue<K, S> {
         self.last.retain(|_, last| last.round == self.round || last.ended.is_none());
         due.sort_by_key(|(ended, _)| *ended);
         let lasting = self.last.values().filter(|last| last.ended.is_none());
+        let is_slow = |last: &&Last<S>| self.pace.slow.is_some_and(|slow| now >= last.begun + slow);
+        let slow = lasting.clone().filter(is_slow).count();
+        let turns_max = self.pace.turns_max + slow - slow / 8;
         let mut busy = Vec::from_iter(lasting.map(|last| last.situation.clone()));
         let mut turns = Vec::new();
         for (_, Wanted { key, situation, .. }) in due {
-            if busy.len() < self.pace.turns_max && !busy.iter().any(|other| collides(other, &situation)) {
+            if busy.len() < turns_max && !busy.iter().any(|other| collides(other, &situation)) {
                 busy.push(situation.clone());
-                turns.push(self.begin(key, situation));
+                turns.push(self.begin(key, situation, now));
             }
         }
         turns
     }
 
-    fn begin(&mut self, key: K, situation: S) -> Turn<K, S> {
+    fn begin(&mut self, key: K, situation: S, now: Duration) -> Turn<K, S> {
         let before = self.last.remove(&key);
         let failures =
             before.as_ref().filter(|last| last.situation == situation).map_or(0, |last| last.failures);
-        let last =
-            Last { situation: situation.clone(), ended: None, failures, failure: None, round: self.round };
+        let last = Last {
+            situation: situation.clone(),
+            begun: now,
+            ended: None,
+            failures,
+            failure: None,
+            round: self.round,
+        };
         self.last.insert(key.clone(), last);
         Turn { key, situation, failures, last_failure: before.and_then(|last| last.failure) }
     }
@@ -133,7 +145,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn queue(turns_max: usize) -> Queue<char, u8> {
-        Queue::new(Pace { turns_max, pause: (2 * SECOND, 5 * SECOND) })
+        Queue::new(Pace { turns_max, slow: None, pause: (2 * SECOND, 5 * SECOND) })
     }
 
     /// The keys whose turns begin. Equal situations above 100 collide.
@@ -141,6 +153,13 @@ mod tests {
         let wanted = keys.chars().map(|key| Wanted { key, situation, rest: Some(100 * SECOND) }).collect();
         let turns = queue.next(wanted, |one, other| one == other && *one > 100, second * SECOND);
         turns.iter().map(|turn| turn.key).collect()
+    }
+
+    #[test]
+    fn slow_turns_let_others_begin_up_to_eight_times_the_limit() {
+        let mut queue = Queue::new(Pace { slow: Some(10 * SECOND), ..queue(1).pace });
+        let begun = Vec::from_iter((0..20).map(|step| next(&mut queue, "abcdefghij", 0, step * 5)));
+        assert_eq!(begun.join("."), "a..b..c..d..e..f..g..h.....");
     }
 
     #[test]

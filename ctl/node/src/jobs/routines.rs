@@ -39,7 +39,7 @@ impl Routine for Schedules {
     type Situation = (Schedule, u64);
 
     fn pace(&self) -> Pace {
-        Pace { turns_max: 16, pause: (Duration::from_secs(5), Duration::from_secs(600)) }
+        Pace { turns_max: 16, slow: None, pause: (Duration::from_secs(5), Duration::from_secs(600)) }
     }
 
     fn agenda(&mut self, state: &Arc<ClusterState>) -> Agenda<Self> {
@@ -85,7 +85,11 @@ impl Routine for BackupPlans {
     type Situation = turns::Situation;
 
     fn pace(&self) -> Pace {
-        Pace { turns_max: 8, pause: (Self::PAUSE_MIN, Self::LOOK_INTERVAL) }
+        Pace {
+            turns_max: 8,
+            slow: Some(Duration::from_secs(30)),
+            pause: (Self::PAUSE_MIN, Self::LOOK_INTERVAL),
+        }
     }
 
     fn agenda(&mut self, state: &Arc<ClusterState>) -> Agenda<Self> {
@@ -150,6 +154,7 @@ impl Routine for Clones {
         // Each copy keeps up to 64 MiB in memory.
         Pace {
             turns_max: if self.copies { 2 } else { 64 },
+            slow: None,
             pause: (Self::RETRY_INTERVAL, Self::RETRY_INTERVAL),
         }
     }

@@ -18,6 +18,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old replica may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often, and at which interval, a renewal looks whether a replica is still being opened.
+const OPENING_TRIES_MAX: usize = 300;
+const OPENING_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a new epoch is proposed while other changes of the volume come first.
 const EPOCH_TRIES_MAX: usize = 10;
 
@@ -81,10 +84,49 @@ impl Volumes {
             self.put_back(id, old).await;
             return Err(reason);
         }
+        self.open_anew(id, if old_copy == OldCopy::Compared { Opening::Doubted } else { Opening::Anew }).await
+    }
+
+    /// Replaces this node's replica by a blank one, although no other replica can fill it. The caller has closed the
+    /// volume to clients, and promotes the blank replica by force.
+    ///
+    /// # Errors
+    /// The files may not be discarded, or the new ones cannot be made.
+    pub async fn renew(self: &Arc<Self>, id: VolumeId, old_copy: OldCopy) -> Result<(), Refusal> {
+        let state = self.cluster.state();
+        let record = state.volumes.get(&id).ok_or_else(|| Refusal::failed("the volume is gone"))?;
+        let mut tries = 0;
+        let old = loop {
+            let phase = self.lock().get_mut(&id).and_then(|slot| match slot.phase {
+                SlotPhase::Opening | SlotPhase::Leaving => None,
+                _ => Some(std::mem::replace(&mut slot.phase, SlotPhase::Opening)),
+            });
+            match phase {
+                Some(old) => break old,
+                // A replica that was added just now is being opened.
+                None if tries < OPENING_TRIES_MAX => tries += 1,
+                None => return Err(Refusal::failed("its files are being opened; try again in a moment")),
+            }
+            tokio::time::sleep(OPENING_INTERVAL).await;
+        };
+        let cleared = async {
+            let is_blank = matches!(&old, SlotPhase::Running(running) if running.handle.status().is_blank);
+            let old_copy = if is_blank { OldCopy::Discarded } else { old_copy };
+            self.check_files(record, old_copy).await?;
+            self.end(id, &old, "it begins anew").await?;
+            self.discard(record, old_copy).await
+        };
+        if let Err(reason) = cleared.await {
+            self.put_back(id, old).await;
+            return Err(reason);
+        }
+        self.open_anew(id, Opening::Anew).await
+    }
+
+    async fn open_anew(self: &Arc<Self>, id: VolumeId, how: Opening) -> Result<(), Refusal> {
         if let Some(slot) = self.lock().get_mut(&id) {
             slot.failed = None;
         }
-        let how = if old_copy == OldCopy::Compared { Opening::Doubted } else { Opening::Anew };
         Arc::clone(self).open(id, how).await;
         self.failure(id).map_or(Ok(()), |failure| Err(Refusal::failed(failure)))
     }
@@ -115,7 +157,10 @@ impl Volumes {
     }
 
     /// Fails unless the existing files are the replica's own, and suit `old_copy`.
-    async fn check_files(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// Says what is in the way.
+    pub async fn check_files(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
         let id = record.id;
         let place = self.place(record);
         let neighbours = self.neighbours(record.file_stem());
@@ -150,6 +195,10 @@ impl Volumes {
         old_copy: OldCopy,
     ) -> Result<(), Refusal> {
         self.end_and_leave(record.id, &record.name, old, "it is being recreated").await?;
+        self.discard(record, old_copy).await
+    }
+
+    async fn discard(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
         if old_copy != OldCopy::Discarded {
             return Ok(());
         }
@@ -169,6 +218,15 @@ impl Volumes {
         old: &SlotPhase,
         why: &str,
     ) -> Result<(), Refusal> {
+        self.end(id, old, why).await?;
+        self.await_removal(id, name).await?;
+        if matches!(old, SlotPhase::Running(_)) {
+            self.forestall_join(id, name).await?;
+        }
+        Ok(())
+    }
+
+    async fn end(&self, id: VolumeId, old: &SlotPhase, why: &str) -> Result<(), Refusal> {
         if let SlotPhase::Running(running) = old {
             running.end();
             let handle = running.handle.clone();
@@ -193,10 +251,6 @@ impl Volumes {
             Health::Unhealthy(why.to_string()),
             ReplicaReport::of_nothing(),
         );
-        self.await_removal(id, name).await?;
-        if matches!(old, SlotPhase::Running(_)) {
-            self.forestall_join(id, name).await?;
-        }
         Ok(())
     }
 

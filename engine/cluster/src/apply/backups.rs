@@ -7,7 +7,9 @@ use blkrepl_core::types::{NodeId, VolumeId};
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
-use crate::state::backups::{BackupOp, BackupRecord, BackupRun, TARGETS_MAX, TIMES_MAX, Target, place_of};
+use crate::state::backups::{
+    BackupOp, BackupRecord, BackupRun, Removal, TARGETS_MAX, TIMES_MAX, Target, place_of,
+};
 use crate::state::services::record::short_line;
 
 pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> Result<(), Refused> {
@@ -47,9 +49,28 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 {
                     *text = short_line(text);
                 }
+                if let Some(fork) = &mut holding.fork {
+                    fork.own
+                        .iter_mut()
+                        .chain(&mut fork.whole)
+                        .chain([&mut fork.other])
+                        .for_each(|text| *text = short_line(text));
+                }
+                if let Some(Removal { plan, former, keep, .. }) = holding.removal.as_deref_mut() {
+                    plan.iter_mut().chain([former, keep]).for_each(|text| *text = short_line(text));
+                }
+                holding.fit_to(state.level);
                 let target = target(state, volume, &place);
                 target.seen_by.insert(origin);
                 target.holding = holding;
+            }
+        }
+        BackupOp::Did { directory, deeds } => {
+            for (volume, deed, guards) in deeds {
+                let Some(lineage) = state.volumes.get(&volume).map(|record| record.lineage) else { continue };
+                let ancestry = state.ancestry.get_or_insert_with(volume, Default::default);
+                ancestry.note(short_line(&directory), lineage, deed);
+                state.protection.expect(volume, guards);
             }
         }
     }

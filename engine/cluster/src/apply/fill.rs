@@ -4,6 +4,7 @@ use blkrepl_core::types::VolumeId;
 use blkrepl_snapshots::PointId;
 
 use super::Effect;
+use crate::level::Level;
 use crate::refused::{Refused, User};
 use crate::state::ClusterState;
 use crate::state::fill::Fill;
@@ -38,8 +39,10 @@ pub(super) fn set(
     record.life.blank &= record.fill.iter().chain(&fill).any(|fill| fill.job.is_some());
     record.fill = fill;
     // A device that is away must learn that its cache is out of date, even on the host that restores.
-    if record.before_restore().is_some()
-        && let Some(tenure) = &mut record.tenure
+    let is_overwritten = record.before_restore().is_some();
+    let is_renewed = state.level >= Level::BRANCHES && record.unfinished().is_some() && unfinished.is_none();
+    if let Some(tenure) = &mut record.tenure
+        && (is_overwritten || is_renewed && tenure.client.is_some())
     {
         tenure.share();
     }
@@ -51,7 +54,6 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
-    use crate::level::Level;
 
     fn set(unfinished: Option<u128>, source: u128, is_finished: bool) -> ClusterOp {
         let fill = Some(Fill {

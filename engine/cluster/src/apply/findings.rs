@@ -3,7 +3,7 @@
 use crate::notify::findings::{Ending, begin, end};
 use crate::refused::Refused;
 use crate::state::ClusterState;
-use crate::state::findings::{HealthOp, Nature};
+use crate::state::findings::{FindingKey, FindingKind, HealthOp, Nature, Subject};
 
 pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refused> {
     if state.level < op.level() {
@@ -32,7 +32,13 @@ pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refuse
                 ));
             }
             end(state, &risk, Ending::Accepted);
-            state.findings.accepted.insert(risk);
+            match risk {
+                // This loss is accepted, and not the next one.
+                FindingKey { kind: FindingKind::ProtectionLost, subject: Subject::Volume(volume) } => {
+                    state.protection.lost.remove(&volume);
+                }
+                _ => drop(state.findings.accepted.insert(risk)),
+            }
         }
     }
     Ok(())

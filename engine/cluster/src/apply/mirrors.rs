@@ -9,6 +9,7 @@ use super::services;
 use crate::level::Level;
 use crate::refused::{Refused, User};
 use crate::state::ClusterState;
+use crate::state::ancestry::MirrorPart;
 use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, OFFER_LABEL, Role, Step};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> Result<(), Refused> {
@@ -71,7 +72,13 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     if change == Change::Close {
         check_unused(state, mirror)?;
     }
-    let next = mirror.changed(name, change.clone())?;
+    let mut next = mirror.changed(name, change.clone())?;
+    if let Some(next) = next.as_mut().filter(|next| next.era > mirror.era)
+        && matches!(change, Change::Promote | Change::PromoteTo { .. })
+        && state.level >= Level::BRANCHES
+    {
+        next.takeover_era = Some(next.era);
+    }
     let added = Vec::from_iter(next.iter().flat_map(Mirror::owned).filter(|id| !mirror.owns(*id)));
     state.check_free_for(mirror, &added)?;
     if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
@@ -86,10 +93,20 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
             && state.volumes_of(service).any(|volume| left.contains(&volume.id))
     });
     let idle: Vec<String> = idle.map(|(name, _)| name.clone()).collect();
+    let parts = Vec::from_iter(MirrorPart::all(mirror).filter(|(id, _)| leaves(id)));
     let old = mirror.clone();
     let name = name.to_owned();
+    for (id, part) in parts {
+        if state.level >= Level::BRANCHES && state.volumes.contains_key(&id) {
+            state.ancestry.get_or_insert_with(id, Default::default).former_part = Some(part);
+        }
+    }
     if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
         mark_volumes(state, &name, &old, next, &change);
+    }
+    if let Some(next) = next.as_ref().filter(|next| old.role == Role::Promoting && next.role == Role::Source)
+    {
+        super::protection::follow_promotion(state, next);
     }
     match next {
         Some(next) => state.mirrors.insert(name, next),

@@ -29,6 +29,7 @@ mod notices;
 mod placement;
 mod plans;
 mod pools;
+mod protection;
 #[cfg(test)]
 mod refusal_tests;
 mod results;
@@ -70,7 +71,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     }
     // A recovery removes nodes and volumes without a command, so a start looks for what is gone, too.
     let looks_anyway = state.level < Level::MANY_VOLUMES || matches!(command.op, ClusterOp::Register { .. });
-    let earlier = Earlier::of(state);
+    let earlier = Earlier::of(state, &command.op);
     let before = notify::Before::of(state, &command.op);
     let for_history = crate::history::Before::of(state, &command);
     let applied = match apply_op(state, index, request.node, command.op) {

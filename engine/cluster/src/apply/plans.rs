@@ -17,6 +17,9 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
     match op {
         PlanOp::Set(name, mut plan) => {
             check(state, &name, &plan)?;
+            if plan.consent.is_some() && state.level < Level::BRANCHES {
+                return Err(Refused::NeedsLevel);
+            }
             if let Some(old) = state.plans.by_name.remove(&name) {
                 // A repeated command must not hide a failure.
                 plan.trouble = if old.mark == plan.mark { old.trouble.clone() } else { None };
@@ -57,7 +60,7 @@ fn check(state: &ClusterState, name: &str, plan: &BackupPlan) -> Result<(), Refu
         |other: &BackupPlan| writes_to(other, &plan.settings.to) || writes_to(plan, &other.settings.to);
     if let Some((other, BackupPlan { settings, .. })) = others().find(|(_, other)| meets(other)) {
         return Err(Refused::Exists(format!(
-            "plan {other} backs up to {}, and two plans would prune each other's backups; choose another directory",
+            "plan {other} backs up to {}, and a directory has only one plan; choose another directory",
             settings.to
         )));
     }
@@ -95,8 +98,7 @@ mod tests {
 
     fn plan(to: &str) -> BackupPlan {
         let settings = PlanSettings { to: to.into(), ..Default::default() };
-        let labels = Default::default();
-        BackupPlan { service: None, volumes: vec![VOL], labels, settings, mark: "1".into(), trouble: None }
+        BackupPlan { volumes: vec![VOL], settings, mark: "1".into(), ..Default::default() }
     }
 
     fn set(name: &str, plan: BackupPlan) -> ClusterOp {
@@ -166,9 +168,13 @@ mod tests {
         assert_eq!(places(&c), "/a/vol0 /a/wal");
         describe(&mut c, &["vol0", "wal"]);
         assert_eq!(places(&c), "/a/shop");
-        for (to, why) in
-            [("/a", "prune"), ("/a/db", "prune"), ("b", "whole path"), ("/b/", "whole"), ("/b/../a", "whole")]
-        {
+        for (to, why) in [
+            ("/a", "one plan"),
+            ("/a/db", "one plan"),
+            ("b", "whole path"),
+            ("/b/", "whole"),
+            ("/b/../a", "whole"),
+        ] {
             assert!(c.refused(set("b", plan(to))).contains(why), "{to}");
         }
         c.must(set("b", plan("/ab")));

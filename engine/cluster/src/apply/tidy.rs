@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_core::types::VolumeId;
 
-use super::{fill_jobs, pools, results, wishes, written};
+use super::{fill_jobs, pools, protection, results, wishes, written};
+use crate::command::ClusterOp;
 use crate::level::Level;
 use crate::service::Service;
 use crate::shared::Shared;
@@ -23,10 +24,12 @@ pub(super) struct Earlier {
     /// No command both adds and removes a node or a mirror, so their numbers are enough.
     nodes: usize,
     mirrors: usize,
+    /// The command may give a volume a plan, a schedule, a mirror or grants.
+    may_protect: bool,
 }
 
 impl Earlier {
-    pub(super) fn of(state: &ClusterState) -> Self {
+    pub(super) fn of(state: &ClusterState, op: &ClusterOp) -> Self {
         Self {
             volumes: state.volumes.clone(),
             placed: state.pools.placed.clone(),
@@ -34,6 +37,14 @@ impl Earlier {
             services: state.services.by_name.clone(),
             nodes: state.nodes.len(),
             mirrors: state.mirrors.len(),
+            may_protect: matches!(
+                op,
+                ClusterOp::Plan(_)
+                    | ClusterOp::Backup(_)
+                    | ClusterOp::Schedule(_)
+                    | ClusterOp::Mirror(_)
+                    | ClusterOp::Grant { .. }
+            ),
         }
     }
 
@@ -43,9 +54,15 @@ impl Earlier {
         let mut touched = BTreeSet::new();
         let mut lost_volume = false;
         let mut lost_replica = false;
+        let mut succeeded = Vec::new();
         for (id, old, new) in state.volumes.differences(&self.volumes) {
             touched.insert(*id);
             lost_volume |= new.is_none();
+            let is_alike =
+                old.zip(new).is_some_and(|(old, new)| old.name == new.name && old.labels == new.labels);
+            if !is_alike && state.level >= Level::BRANCHES {
+                succeeded.push((old.cloned(), new.cloned()));
+            }
             lost_replica |= old.zip(new).is_some_and(|(old, new)| new.replicas.len() < old.replicas.len());
         }
         touched.extend(state.pools.placed.differences(&self.placed).map(|(id, ..)| *id));
@@ -55,8 +72,17 @@ impl Earlier {
             touched.extend(state.pools.placed.keys());
         }
         let has_other_services = !state.services.by_name.is_copy_of(&self.services);
+        for (old, new) in &succeeded {
+            protection::follow_volume(state, old.as_ref(), new.as_ref());
+        }
+        let has_other_users = has_other_services
+            && state.level >= Level::BRANCHES
+            && protection::follow_services(state, &self.services);
         if lost_volume || has_other_services {
             state.follow_services();
+        }
+        if self.may_protect || has_other_users || !succeeded.is_empty() {
+            state.settle_protection();
         }
         pools::follow(state, &touched, lost_node);
         if lost_node {
@@ -69,6 +95,7 @@ impl Earlier {
             }
             if !state.volumes.contains_key(&volume) {
                 state.backups.remove(&volume);
+                state.ancestry.remove(&volume);
             }
             if state.level >= Level::MANY_VOLUMES {
                 results::follow(state, volume);

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use super::ancestry::Deed;
+use super::protection::Guards;
 use crate::level::Level;
 
 /// The most targets on record for one volume. Beyond that, the least used one is forgotten.
@@ -68,7 +70,7 @@ pub struct Failure {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Holding {
-    /// The times of the newest whole backups, in the order in which they were made.
+    /// The times of the newest whole backups that the volume goes on from, in the order in which they were made.
     pub times: Vec<u64>,
     /// The number of whole backups.
     pub count: usize,
@@ -86,6 +88,64 @@ pub struct Holding {
     pub mount: Option<String>,
     /// The directory is on a disk of the machine that has looked.
     pub is_local: bool,
+    /// How often the manifest had been changed. A directory whose count falls has gone back in time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub serial: Option<u64>,
+    /// The volume's backups have several branches, and no operator has chosen one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fork: Option<Box<OpenFork>>,
+    /// A changed rule is about to remove backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removal: Option<Box<Removal>>,
+    /// The directory has no room for the next full image, which takes about so many bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks_room_for: Option<u64>,
+}
+
+/// Two branches of a volume's backups, each by the file of its newest backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OpenFork {
+    /// The branch of this site's volume; `null` until that has a backup.
+    pub own: Option<String>,
+    /// The other branch.
+    pub other: String,
+    /// The newest whole backup of the other branch; `null` if all are damaged.
+    pub whole: Option<String>,
+}
+
+/// What a changed rule removes when its grace ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Removal {
+    /// The plan whose rule it is; `null` for a timer or a command.
+    pub plan: Option<String>,
+    /// The former rule, as `--keep` takes it.
+    pub former: String,
+    /// The new rule.
+    pub keep: String,
+    /// The number of backups that only the former rule keeps.
+    pub count: usize,
+    /// When the grace ends, in seconds since 1970.
+    pub time: u64,
+}
+
+impl Holding {
+    /// Drops what the cluster state cannot have below [`Level::BRANCHES`].
+    pub fn fit_to(&mut self, level: Level) {
+        if level < Level::BRANCHES {
+            self.serial = None;
+            self.fork = None;
+            self.removal = None;
+            self.lacks_room_for = None;
+        }
+    }
+
+    /// True if this is an earlier state of the directory that `other` tells of.
+    #[must_use]
+    pub fn is_behind(&self, other: &Self) -> bool {
+        self.directory == other.directory && self.serial.zip(other.serial).is_some_and(|(own, its)| own < its)
+    }
 }
 
 /// A change of the record of backups. Repeating it changes nothing.
@@ -100,6 +160,8 @@ pub enum BackupOp {
     ForgetPlace { volume: VolumeId, place: String },
     /// The requesting node has found this in a directory.
     Found { place: String, holdings: Vec<(VolumeId, Holding)> },
+    /// These volumes were backed up to the directory with this id, or restored from there. Each is to have the guards.
+    Did { directory: String, deeds: Vec<(VolumeId, Deed, Guards)> },
 }
 
 impl BackupOp {
@@ -107,6 +169,7 @@ impl BackupOp {
         match self {
             Self::Record { .. } | Self::Forget { .. } => Level::SNAPSHOTS,
             Self::ForgetPlace { .. } | Self::Found { .. } => Level::PLANS,
+            Self::Did { .. } => Level::BRANCHES,
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct Plans {
 }
 
 /// One plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPlan {
     /// The service whose volumes the plan follows.
     pub service: Option<String>,
@@ -48,6 +48,10 @@ pub struct BackupPlan {
     pub mark: String,
     /// Why no node could work on the plan at its last turn.
     pub trouble: Option<Failure>,
+    /// When an operator has agreed that the present rule removes backups without grace; `None` below
+    /// [`Level::BRANCHES`](crate::Level::BRANCHES).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consent: Option<u64>,
 }
 
 /// How a plan backs up. Times are seconds.

@@ -1,10 +1,12 @@
 //! The health, report and status that a replica publishes.
 
 use super::Replica;
+use crate::meta::Superblock;
 use crate::types::{
     ConfigView, Epoch, Health, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaState, ReplicaStatus,
     ResyncWait, Role,
 };
+use crate::wire::BaseContent;
 
 impl Replica {
     /// The committed config that this replica follows.
@@ -83,6 +85,10 @@ impl Replica {
             growth: self.growth(),
             store_growth: self.room.growth(),
             comparing: self.primary.as_ref().is_some_and(|primary| !primary.unequal.is_empty()),
+            is_blank: matches!(
+                self.local.metadata.superblock(),
+                Superblock { member: None, inconsistent: None, base: BaseContent::Zero, .. }
+            ),
             write_trouble: self.primary.as_ref().and_then(|_| self.local.write_trouble()),
             checksums: self.local.settings().checksums.then(|| self.local.sums.status(&self.local.geometry)),
             failure: self.local.failure.as_ref().map(|why| why.text.clone()),

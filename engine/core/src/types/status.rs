@@ -241,6 +241,9 @@ pub struct ReplicaStatus {
     /// The replica is primary and is still comparing other members with itself, so their content may differ [R11].
     #[serde(default)]
     pub comparing: bool,
+    /// The replica's files are new, and have got no data yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blank: bool,
     /// Why this primary has lately refused a write, or makes writes wait, as the only member [R36].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_trouble: Option<String>,

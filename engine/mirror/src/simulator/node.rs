@@ -107,7 +107,13 @@ impl Site for Node {
     }
 
     fn outline(&self, record: &Mirror) -> Option<Outline> {
-        let volume = |(key, _)| OutlinedVolume { key, name: "db".into(), size: 0, is_unfinished: false };
+        let volume = |(key, _)| OutlinedVolume {
+            key,
+            name: "db".into(),
+            size: 0,
+            is_unfinished: false,
+            guards: Default::default(),
+        };
         let volumes = record.carried().into_iter().map(volume).collect();
         Some(Outline { volumes, is_changing: !record.roster.next.is_empty(), ..Outline::default() })
     }

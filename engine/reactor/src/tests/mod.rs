@@ -358,6 +358,7 @@ impl Core for TestCore {
         ReplicaStatus {
             write_trouble: None,
             failure_cause: None,
+            is_blank: false,
             checksums: None,
             node: NodeId(1),
             epoch: Epoch(1),

@@ -411,6 +411,9 @@ table! {
     L5: Planner, ["cluster::planner::tests::rules::l5_a_drained_node_gets_no_replica"];
     L6: Planner, ["cluster::planner::tests::rules::l6_a_volume_without_a_place_says_why"];
     L7: Planner, ["cluster::planner::tests::rules::l7_a_dry_run_warns_of_the_layout_that_the_job_leaves"];
+    B1: Test("the simulator of backups"), ["backup::simulator::seeds_are_clean"];
+    B2: Test("the simulator of backups"), ["backup::simulator::seeds_are_clean"];
+    B3: Test("the simulator of backups"), ["backup::simulator::seeds_are_clean"];
 }
 
 #[cfg(test)]

@@ -42,7 +42,6 @@ fn only_an_operator_removes_the_backups_of_a_namesake_and_pinned_or_manual_ones(
         ensure!(text(&first["volumes"][0]["why"]).contains("of another volume named db"), "{first}");
         let manual = back_up("--full-every 1s")?;
         ensure!(text(&manual["volumes"][0]["why"]).contains("the last full image is of"), "{manual}");
-        back_up("--every 2d --keep 1x1s")?;
         let last = back_up("--every 3d --keep 1x1s")?;
         check(&[&real, &renamed, &first, &manual, &last])?;
         let told = json(command(cluster, "n1", dir, "restore --from DIR --volume db --as copy --dry-run"))?;
@@ -57,6 +56,8 @@ fn only_an_operator_removes_the_backups_of_a_namesake_and_pinned_or_manual_ones(
         change(&format!("pin DIR {} --off", time_of(&first)))?.ok()?;
         change(&format!("pin DIR {}", text(&manual["id"])))?.ok()?;
         let newest = back_up("--keep 1x1s")?;
+        check(&[&real, &renamed, &first, &manual, &last, &newest])?;
+        change(&format!("delete DIR {} {}", file_of(&first), file_of(&last)))?.ok()?;
         check(&[&real, &renamed, &manual, &newest])?;
         let deleted = change(&format!("delete DIR {}", file_of(&real)))?.ok()?.stdout;
         ensure!(deleted.contains("other backups rest on them"), "{deleted}");

@@ -72,7 +72,7 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         check_kept(4)?;
         // The first and the newest backup stay.
         wal.touch(cluster)?;
-        json(command(cluster, "n1", dir, &format!("{BOTH} --keep 9x10y")))?;
+        json(command(cluster, "n1", dir, &format!("{BOTH} --keep 9x10y --yes")))?;
         let kept = listed(dir)?;
         ensure!(kept[0]["id"] == taken[1].0["id"] && kept.len() < 4, "{kept:?}");
         let newest = kept.last().context("no backup")?;

@@ -1,11 +1,14 @@
 //! `blkrepl backup` and `blkrepl restore`, with the machine's qemu-img and qemu-nbd.
 
 mod chain;
+mod history;
 mod in_place;
 mod keeping;
 mod life;
+mod lost;
 mod manual;
 mod mishaps;
+mod owners;
 mod places;
 mod plans;
 mod s3;
@@ -140,7 +143,9 @@ fn check_no_remains(dir: &Path) -> Result<()> {
             needed.extend(image["base"].as_str());
         }
     }
-    let needed = needed.iter().flat_map(|file| [dir.join(file), dir.join(format!("{file}.sums"))]);
+    let endings = if manifest["format"] == 3 { &["", ".sums", ".json"][..] } else { &["", ".sums"] };
+    let needed =
+        needed.iter().flat_map(|file| endings.iter().map(move |ending| dir.join(format!("{file}{ending}"))));
     let others = ["lock", "manifest.json", "manifest-copy.json"].map(|name| dir.join(name));
     let mut expected = Vec::from_iter(needed.chain(others));
     let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
@@ -157,7 +162,7 @@ fn findings(cluster: &Cluster, kinds: &[&str]) -> Result<Vec<Value>> {
         let health: Value = serde_json::from_str(&cluster.cli("n3", &["health", "--json"])?.stdout)?;
         let mut all = items(&health["findings"]).to_vec();
         all.retain(|it| {
-            ["backup", "protected", "unfinished"].iter().any(|word| text(&it["kind"]).contains(word))
+            ["backup", "protect", "unfinished"].iter().any(|word| text(&it["kind"]).contains(word))
         });
         let found =
             BTreeSet::from_iter(all.iter().filter(|it| it["accepted"] != true).map(|it| text(&it["kind"])));

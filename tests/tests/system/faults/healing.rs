@@ -8,7 +8,7 @@ use blkrepl_tests::status::{Status, items, text};
 use serde_json::Value;
 
 use super::locked;
-use super::operator::{Operator, Trouble, advised};
+use super::operator::{Operator, PASSING, Trouble, advised};
 use super::world::{Counted, Site, World};
 
 /// How long the operator waits before following advice.
@@ -76,7 +76,13 @@ fn follow(world: &World, site: Site, status: &Status, finding: &Value, number: u
     let mut free = world.members(site).into_iter().map(|machine| machine.name.as_str());
     let node = free.find(|node| volume.as_ref().is_ok_and(|volume| volume.replica(node).is_err()));
     let machine = operator.any(site);
-    operator.type_on(machine, &line.replace("NODE", node.unwrap_or("NODE"))).map(drop)
+    let answer = operator.type_on(machine, &line.replace("NODE", node.unwrap_or("NODE")))?;
+    let Some(refusal) = answer.err().filter(|refusal| !PASSING.contains(&&*refusal.kind)) else {
+        return Ok(());
+    };
+    let lasts = world.status(site).is_ok_and(|now| findings(&now).any(|other| other == finding));
+    ensure!(!lasts, "the advice `{line}` fails for {finding}: {refusal:?}");
+    Ok(())
 }
 
 /// Follows the advice on failed replicas, while plays are still at work.

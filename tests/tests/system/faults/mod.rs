@@ -4,12 +4,14 @@
 //! ```text
 //! round     runs the plays and the faults of one round; plan: draws the rounds; switches: leaves things out
 //! healing   waits for health, and follows advice; audit: reads all that is kept; leaks: looks for what is left over
+//! advice    tries what each finding advises
 //! plays     what the operator does; operator: types commands, and judges their ends; founding: the set-up
 //! strikes   the faults
 //! world     the machines, and what the test knows about them
 //! oracle    what each volume, snapshot, backup, clone and recovery point may contain; planted: shows that it is exact
 //! ```
 
+mod advice;
 mod audit;
 mod founding;
 mod healing;
@@ -166,7 +168,7 @@ impl Run<'_> {
         let damage =
             format!("power cuts have lost {lost} sectors; the nodes have found {damaged} rotten blocks");
         measured(NAME, &format!("seed {}: {rounds} rounds in {seconds} s; {damage}", depth::seed()));
-        for what in [Counted::Commands, Counted::Refusals, Counted::Faults, Counted::Advice] {
+        for what in [Counted::Commands, Counted::Refusals, Counted::Faults, Counted::Advice, Counted::Tried] {
             let counts = story.counts(what);
             measured(NAME, &format!("{} {what:?}: {counts:?}", counts.values().sum::<u64>()));
         }

@@ -19,7 +19,7 @@ use super::locked;
 use super::world::{CLIENT, Counted, End, LIMIT, Machine, Site, World};
 
 /// Kinds of refusals that a fault can be the reason of. A client that has left stays attached if its primary dies.
-const PASSING: [&str; 9] = [
+pub(super) const PASSING: [&str; 9] = [
     "no_quorum",
     "no_room",
     "not_in_sync",

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
+use super::advice;
 use super::healing::{self, SELF_HEAL_LIMIT};
 use super::operator::{Operator, Trouble};
 use super::oracle::Group;
@@ -78,8 +79,11 @@ fn storm(world: &World, round: &Round) -> Result<()> {
                 world.watch(fault.strike(world, machines, lasts, seed).with_context(|| fault.name))
             })
         }));
-        let watched =
-            world.watch(attend(world, || plays.iter().chain(&faults).all(ScopedJoinHandle::is_finished)));
+        let is_over = || plays.iter().chain(&faults).all(ScopedJoinHandle::is_finished);
+        let watched = thread::scope(|scope| {
+            let advice = scope.spawn(|| world.watch(advice::watch(world, is_over)));
+            world.watch(attend(world, is_over)).and(join(advice))
+        });
         plays.into_iter().chain(faults).map(join).fold(watched, Result::and)
     })
 }

@@ -45,3 +45,75 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
         good.check(fleet, far, "")
     });
 }
+
+#[test]
+fn switches_and_the_end_of_the_mirror_keep_one_branch() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_one_branch", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_one_branch", [near, far], MIB, |fleet| {
+        let dir = fleet.home("backups").display().to_string();
+        let back_up = format!("backup db,wal --to {dir}");
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        Model::blank(MIB).check_arrives(fleet, far)?;
+        for site in [near, far] {
+            wait_for("the backup", SYNC_LIMIT, || site.must(fleet, &back_up))?;
+            wait_for("the switch", SYNC_LIMIT, || site.must(fleet, "mirror switch shop --yes"))?;
+        }
+        wait_for("the end", SYNC_LIMIT, || near.must(fleet, "mirror delete shop --yes"))?;
+        near.must(fleet, &back_up)?;
+        let list = near.must(fleet, &format!("backup list {dir}"))?.stdout;
+        ensure!(!list.contains("branch") && !list.contains("another volume"), "{list}");
+        Ok(())
+    });
+}
+
+#[test]
+fn only_the_far_site_shares_a_target_and_an_old_source_forks_its_backups() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_forks", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_forks", [near, far], MIB, |fleet| {
+        let mut model = Model::blank(MIB);
+        let [dir, strange] = ["backups", "strange"].map(|name| fleet.home(name).display().to_string());
+        let plan = |to: &str| format!("backup plan shop --volumes db,wal --to {to} --every 366d");
+        model.fill(fleet, near, MIB)?;
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        std::fs::create_dir(&strange)?;
+        std::fs::write(format!("{strange}/.blkrepl-target"), "0".repeat(32))?;
+        let told = near.must(fleet, &plan(&strange))?.stdout;
+        ensure!(told.contains("another cluster's target"), "{told}");
+        near.must(fleet, &plan(&dir))?;
+        wait_finding(fleet, near, "backup_failed", false)?;
+        wait_finding(fleet, near, "backup_missing", false)?;
+        model.check_arrives(fleet, far)?;
+
+        near.kill(fleet)?;
+        far.must(fleet, "mirror takeover shop --force --yes")?;
+        wait_finding(fleet, far, "protection_lost", true)?;
+        model.touch(fleet, far, 4)?;
+        far.must(fleet, &plan(&dir))?;
+        for kind in ["protection_lost", "backup_missing", "backups_forked"] {
+            wait_finding(fleet, far, kind, false)?;
+        }
+        // The old source does not learn of the takeover.
+        far.kill(fleet)?;
+        near.start(fleet)?;
+        near.must(fleet, "backup run shop")?;
+        wait_finding(fleet, near, "backups_forked", true)?;
+        near.kill(fleet)?;
+        far.start(fleet)?;
+        wait_finding(fleet, far, "backups_forked", true)?;
+        refused(&far.ask(fleet, "restore --from shop --in-place")?, &["have forked"])?;
+        let health = far.ask(fleet, "health")?.stdout;
+        let choose = health.split('`').find_map(|part| part.strip_prefix("blkrepl backup choose"));
+        far.must(fleet, &format!("backup choose{}", choose.unwrap_or_default()))?;
+        wait_finding(fleet, far, "backups_forked", false)?;
+        far.must(fleet, "restore --from shop --as db-2,wal-2")?;
+        model.check(fleet, far, "-2")
+    });
+}

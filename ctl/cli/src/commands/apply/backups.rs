@@ -1,5 +1,7 @@
 //! Plans the steps for the tables `[backup.NAME]` and `[health]`.
 
+use std::collections::BTreeMap;
+
 use blkrepl_api::request::{BackupPlan, BackupRequire, BackupUnplan};
 use blkrepl_cluster::Level;
 
@@ -10,8 +12,14 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     let wanted = draft.wanted;
     let now = &draft.present.setup;
     draft.target.plans = draft.merged("backup", &now.plans, wanted.plans.clone());
-    for name in now.plans.keys().filter(|name| draft.options.deletes && !wanted.plans.contains_key(*name)) {
-        draft.step(Step::Change(BackupUnplan { name: name.clone() }.into()));
+    let has_grace = draft.present.status.feature_level >= Level::BRANCHES.into();
+    let mut formers = BTreeMap::new();
+    for (name, old) in now.plans.iter().filter(|it| draft.options.deletes && !wanted.plans.contains_key(it.0))
+    {
+        match wanted.plans.iter().find(|(_, plan)| has_grace && plan.settings.to == old.settings.to) {
+            Some((heir, _)) => drop(formers.insert(heir, name.clone())),
+            None => draft.step(Step::Change(BackupUnplan { name: name.clone() }.into())),
+        }
     }
     for (name, plan) in &wanted.plans {
         draft.need_level(&["backup", name], Level::PLANS);
@@ -23,15 +31,27 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         }
         let old = now.plans.get(name);
         if plan.settings.keep.is_some() && old.is_some_and(|old| old.settings.keep != plan.settings.keep) {
+            let when = match (has_grace, draft.present.status.mirrors.is_empty()) {
+                (true, true) => " after a day",
+                (true, false) => " after a day, or at once if a far site has an earlier release",
+                (false, _) => " at once",
+            };
             draft.plan.report.remark(
                 "backup",
                 name,
-                "deletes the backups that the new rules do not keep".into(),
+                format!("deletes the backups that the new rules do not keep{when}"),
             );
         }
         if old != Some(plan) {
             draft.step(Step::Change(
-                BackupPlan { name: name.clone(), plan: plan.clone(), replaced: false }.into(),
+                BackupPlan {
+                    name: name.clone(),
+                    plan: plan.clone(),
+                    replaced: false,
+                    confirmed: false,
+                    former: formers.remove(name),
+                }
+                .into(),
             ));
         }
     }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_api::RefusalKind;
 use blkrepl_api::size::bytes;
 use blkrepl_api::when;
-use blkrepl_backup::{Directory, Format};
+use blkrepl_backup::{Directory, Format, History, Listing};
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
@@ -25,7 +25,7 @@ use crate::run::{ConfirmArgs, Invocation};
     "blkrepl backup delete /mnt/backup/vol0 vol0@2026-03-01T02-00-03Z.qcow2",
 )]))]
 pub(crate) struct BackupDeleteArgs {
-    /// The directory of the backups.
+    /// The name of a plan, or the directory of the backups.
     #[arg(value_parser = local_path())]
     dir: PathBuf,
     /// Each backup by one of its files, or by its time, as `backup list` shows them.
@@ -38,13 +38,14 @@ pub(crate) struct BackupDeleteArgs {
 impl BackupDeleteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         // The question comes before the lock, so that no backup waits for the answer.
-        let planned = self.plan(&Directory::for_listing(&self.dir)?, "would delete")?;
+        let dir = &super::named::one(invocation, &self.dir, &self.backups)?;
+        let planned = self.plan(&Directory::for_reading(dir, &Interrupt::default())?, "would delete")?;
         if self.confirm.is_dry_run() {
             return invocation.print(&planned, || planned.text.clone());
         }
         self.confirm.consent(&planned.text)?;
         let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let mut directory = Directory::for_writing(&self.dir, Format::First, &interrupt)?;
+        let mut directory = Directory::for_writing(dir, Format::First, &interrupt)?;
         let stored = |directory: &Directory| {
             directory.manifest().images.iter().map(|image| image.file_bytes).sum::<u64>()
         };
@@ -53,9 +54,9 @@ impl BackupDeleteArgs {
         blkrepl_backup::delete(&mut directory, &deleted.ids)?;
         deleted.text += &format!("\nthat has freed {}", bytes(before - stored(&directory)));
         if directory.manifest().images.iter().any(|image| deleted.ids.contains(&image.id)) {
-            deleted.text += "; some files stay, because other backups rest on them";
+            deleted.text += "; some files stay, because other backups rest on them or a restore reads them";
         }
-        super::record::update(invocation, &self.dir, Some(&directory), None);
+        super::record::update(invocation, dir, Some(&directory), None);
         invocation.print(&deleted, || deleted.text.clone())
     }
 
@@ -70,7 +71,13 @@ impl BackupDeleteArgs {
             ensure!(!backup.0[0].pinned, RefusalKind::InUse.with(text));
         }
         let mut changed = Changed::of(&backups, verb);
-        let (mut left, problems) = directory.listing();
+        let Listing { backups: mut left, problems, .. } = directory.listing();
+        let history = History::of(directory.manifest());
+        for image in backups.iter().flat_map(|backup| backup.0) {
+            if history.head(image) == Some(image) && !history.others(image).is_empty() {
+                changed.text += &format!("\n{} is the newest backup of its branch", image.file);
+            }
+        }
         left.retain(|backup| !changed.ids.contains(&backup.id()));
         let whole =
             left.iter().flat_map(|backup| backup.0).filter(|image| !problems.contains_key(&*image.file));

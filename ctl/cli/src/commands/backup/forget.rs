@@ -35,6 +35,9 @@ impl BackupForgetArgs {
         let status = invocation.partial_status(&[&self.volume])?;
         let is_recorded =
             status.volume(&self.volume).is_some_and(|it| it.targets().iter().any(|it| it.place == text));
-        Ok(if is_recorded { text.into() } else { super::record::place(to) })
+        if is_recorded {
+            return Ok(text.into());
+        }
+        Ok(super::record::place(&super::named::one(invocation, to, std::slice::from_ref(&self.volume))?))
     }
 }

@@ -1,10 +1,12 @@
 //! `blkrepl backup list`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blkrepl_host::args::local_path;
+use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
+use super::named::Named;
 use super::record;
 use super::view::DirectoryView;
 use crate::help::examples;
@@ -15,20 +17,28 @@ use blkrepl_backup::Directory;
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[("List the backups of vol0", "blkrepl backup list /mnt/backup/vol0")]))]
 pub(crate) struct BackupListArgs {
-    /// The directory of the backups.
+    /// The name of a plan, or the directory of the backups.
     #[arg(value_parser = local_path())]
     dir: PathBuf,
 }
 
 impl BackupListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let view = DirectoryView::of(&Directory::for_listing(&self.dir)?, None);
-        if view.has_problems() {
-            // Without the lock, a file that is being pruned looks like a lost one.
-            if let Ok(locked) = Directory::for_reading(&self.dir, &record::impatient()) {
-                record::update(invocation, &self.dir, Some(&locked), None);
+        let view_of = |dir: &Path| {
+            let directory = Directory::for_reading(dir, &Interrupt::default())?;
+            let view = DirectoryView::of(&directory, None);
+            if view.has_problems() {
+                record::update(invocation, dir, Some(&directory), None);
+            }
+            anyhow::Ok(view)
+        };
+        match Named::of(invocation, &self.dir) {
+            Named::One(dir) => view_of(&dir).and_then(|view| invocation.print(&view, || view.text())),
+            Named::Several(all) => {
+                let views = all.iter().map(|(dir, _)| view_of(dir)).collect::<anyhow::Result<Vec<_>>>()?;
+                let text = |view: &DirectoryView| format!("{}:\n{}", view.directory, view.text());
+                invocation.print(&views, || Vec::from_iter(views.iter().map(text)).join("\n"))
             }
         }
-        invocation.print(&view, || view.text())
     }
 }

@@ -4,9 +4,12 @@
 //! take                  `backup VOLUMES --to DIR`
 //! plan, run, require    backups that the cluster makes
 //! list, check, forget   the other commands of `backup`
-//! delete, pin           those that change what the directory keeps
+//! delete, pin, choose   those that change what the directory keeps
 //! restore               `restore`
 //! job                   makes one backup, and prunes
+//! rota                  in which order a plan's job works on its directories
+//! named                 the directories that a plan's name stands for
+//! evidence              asks what volumes go on from, and tells the cluster of backups and restores
 //! description           what a backup holds beside the blocks: the setup of its volumes and their services
 //! record                tells the cluster what a directory holds
 //! points                the snapshots and bookmarks that backups leave in a volume
@@ -14,17 +17,21 @@
 //! ```
 
 mod check;
+mod choose;
 mod delete;
 mod description;
+mod evidence;
 mod forget;
 mod job;
 mod list;
+mod named;
 mod pin;
 mod plan;
 mod points;
 mod record;
 mod require;
 pub(crate) mod restore;
+mod rota;
 mod run;
 mod take;
 mod view;
@@ -63,6 +70,7 @@ enum BackupCommand {
     Check(check::BackupCheckArgs),
     Delete(delete::BackupDeleteArgs),
     Pin(pin::BackupPinArgs),
+    Choose(choose::BackupChooseArgs),
     Forget(forget::BackupForgetArgs),
     Require(require::BackupRequireArgs),
 }
@@ -79,6 +87,7 @@ impl BackupArgs {
                 BackupCommand::Check(args) => args.run(invocation),
                 BackupCommand::Delete(args) => args.run(invocation),
                 BackupCommand::Pin(args) => args.run(invocation),
+                BackupCommand::Choose(args) => args.run(invocation),
                 BackupCommand::Forget(args) => args.run(invocation),
             },
             Some(_) => Err(Refusal::invalid(
@@ -90,8 +99,8 @@ impl BackupArgs {
     }
 }
 
-/// The commands of `backup` whose names release 0.4.0 takes for volumes.
-const LATER_COMMANDS: [&str; 5] = ["plan", "run", "require", "delete", "pin"];
+/// The commands of `backup` whose names earlier releases take for volumes.
+const LATER_COMMANDS: [&str; 6] = ["plan", "run", "require", "delete", "pin", "choose"];
 
 /// Parses a backup of a volume that is named like one of the [`LATER_COMMANDS`], such as `backup --to DIR run`.
 /// Returns `None` for any other command line. No valid use of those commands has `--to` and no further name.

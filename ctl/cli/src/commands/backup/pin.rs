@@ -22,7 +22,7 @@ use crate::run::Invocation;
     ("Take the pin away", "blkrepl backup pin /mnt/backup/vol0 vol0@2026-03-01T02-00-03Z.qcow2 --off"),
 ]))]
 pub(crate) struct BackupPinArgs {
-    /// The directory of the backups.
+    /// The name of a plan, or the directory of the backups.
     #[arg(value_parser = local_path())]
     dir: PathBuf,
     /// Each backup by one of its files, or by its time, as `backup list` shows them.
@@ -36,10 +36,11 @@ pub(crate) struct BackupPinArgs {
 impl BackupPinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         // This refuses a directory without backups, which the next step would set up.
-        let is_old = Directory::for_listing(&self.dir)?.manifest().is_old();
+        let dir = &super::named::one(invocation, &self.dir, &self.backups)?;
+        let is_old = Directory::for_reading(dir, &Interrupt::default())?.manifest().is_old();
         let format = if is_old && !self.off { format_for_pin(invocation)? } else { Format::First };
         let interrupt = Interrupt::install().context("cannot handle signals")?;
-        let mut directory = Directory::for_writing(&self.dir, format, &interrupt)?;
+        let mut directory = Directory::for_writing(dir, format, &interrupt)?;
         let changed =
             Changed::of(&find(&directory, &self.backups)?, if self.off { "unpinned" } else { "pinned" });
         directory.change(|manifest| {
@@ -49,6 +50,7 @@ impl BackupPinArgs {
                 image.expired = false;
             }
         })?;
+        super::record::update(invocation, dir, Some(&directory), None);
         invocation.print(&changed, || changed.text.clone())
     }
 }

@@ -1,23 +1,30 @@
 //! `blkrepl backup plan`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{Labels, parse_new};
-use blkrepl_api::plans::{self, Cycle, PlanSpec};
+use blkrepl_api::plans::{self, Cycle, GroupView, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::parse_period;
-use blkrepl_api::{Refusal, request, when};
+use blkrepl_api::{Done, Refusal, request, when};
+use blkrepl_backup::{Directory, Owner, Terms};
 use blkrepl_cluster::{Level, Retention};
 use blkrepl_host::args::local_path;
 use clap::{Args, ValueHint};
 
+use super::job::preview;
 use super::record;
 use super::take::Names;
 use crate::help::examples;
 use crate::run::Invocation;
+
+/// How long a changed rule may look at the plan's directories.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Have the cluster make backups regularly, prune them, and check them.
 ///
@@ -67,7 +74,8 @@ struct Change {
     /// A time of day at which a backup is due: in UTC, unless it ends with an offset such as +01:00 [default: 00:00].
     #[arg(long, value_name = "HH:MM", value_parser = when::parse_time_of_day)]
     at: Option<u64>,
-    /// Which backups to keep, such as 24x1h,7x1d,12x1mo. Those that were made by hand stay [default: all].
+    /// Which backups to keep, such as 24x1h,7x1d,12x1mo. The rule removes only the plan's own backups. A changed rule
+    /// waits a day before it removes what the former one kept [default: all].
     #[arg(long, value_name = "RULES", value_parser = plans::parse_keep)]
     keep: Option<Keep>,
     /// Write a full image if the last one is this old, such as 7d or 1mo; `none`: when a chain has 64 files [default:
@@ -91,6 +99,12 @@ struct Change {
     /// The storage at DIR was replaced, or the cluster that backed up there: mark DIR as this plan's target.
     #[arg(long)]
     replaced: bool,
+    /// Let a changed --keep remove backups at once.
+    #[arg(long, short)]
+    yes: bool,
+    /// Only say which backups the plan would remove. Change nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl BackupPlanArgs {
@@ -100,12 +114,7 @@ impl BackupPlanArgs {
             (Some(name), Some(change)) => {
                 invocation.check_level(Level::PLANS, "run backups by a plan")?;
                 invocation.catch_up_or_fail()?;
-                let replaced = change.replaced;
-                invocation.change(&request::BackupPlan {
-                    plan: change.applied(invocation, &name)?,
-                    name,
-                    replaced,
-                })
+                change.run(invocation, name)
             }
             (name, _) => {
                 invocation.catch_up_or_warn();
@@ -117,6 +126,36 @@ impl BackupPlanArgs {
 }
 
 impl Change {
+    fn run(self, invocation: &Invocation, name: String) -> Result<()> {
+        let Self { replaced, yes, dry_run, .. } = self;
+        let looks = self.keep.is_some() || yes;
+        let plan = self.applied(invocation, &name)?;
+        let terms = Terms {
+            owner: Owner::Plan(name.clone()),
+            keep: plan.settings.keep.clone(),
+            has_consent: yes,
+            has_plan: true,
+        };
+        let removals = |removes| removals(invocation, &name, &plan, &terms, removes);
+        if dry_run {
+            plan.check()?;
+            let lines = removals("would remove").unwrap_or_else(|| "would remove no backup".into());
+            let done = Done::of_cluster(format!(
+                "would back up {} to {}, and keep {}\n{lines}",
+                plan.subject(),
+                plan.settings.to,
+                plan.kept()
+            ));
+            return invocation.print(&done, || done.text.clone());
+        }
+        // Before the change, because with --yes the plan begins to remove at once.
+        let lines = if looks { removals("the plan now removes") } else { None };
+        let mut done =
+            invocation.ask(&request::BackupPlan { name, plan, replaced, confirmed: yes, former: None })?;
+        done.text.extend(lines.map(|lines| format!("\n{lines}")));
+        invocation.print(&done, || done.text.clone())
+    }
+
     /// The plan of this name, or a new one, with this change.
     fn applied(self, invocation: &Invocation, name: &str) -> Result<PlanSpec> {
         let old =
@@ -164,4 +203,46 @@ impl Change {
         }
         Ok(plan)
     }
+}
+
+/// What the rule of a changed plan removes from the directories that the plan has now; `None` if nothing.
+fn removals(
+    invocation: &Invocation,
+    name: &str,
+    plan: &PlanSpec,
+    terms: &Terms,
+    removes: &'static str,
+) -> Option<String> {
+    let old = invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok()?.pop()?;
+    if old.spec.settings.to != plan.settings.to {
+        return None;
+    }
+    let (answer, answered) = mpsc::channel();
+    let socket = invocation.socket.clone();
+    let terms = terms.clone();
+    let look = move || {
+        let invocation = Invocation::new(socket, false);
+        let status = invocation.status()?;
+        let mut lines = Vec::new();
+        for GroupView { place, volumes, last, .. } in old.active() {
+            ensure!(
+                last.is_none() || !Directory::is_absent(Path::new(place)),
+                "this node does not have {place}"
+            );
+            let text = preview(&invocation, &status, volumes, Path::new(place), &terms, removes)?;
+            lines.extend(
+                text.map(|text| if old.groups.len() > 1 { format!("{place}: {text}") } else { text }),
+            );
+        }
+        anyhow::Ok((!lines.is_empty()).then(|| lines.join("\n")))
+    };
+    // A share that hangs must not keep an operator from changing the plan.
+    std::thread::Builder::new().spawn(move || answer.send(look()).is_ok()).ok()?;
+    let looked =
+        answered.recv_timeout(LOOK_TIMEOUT).unwrap_or_else(|_| Err(anyhow!("the directory does not answer")));
+    looked.unwrap_or_else(|why| {
+        Some(format!(
+            "it is not known here which backups the rule removes, because {why}; `blkrepl health` tells that"
+        ))
+    })
 }

@@ -42,6 +42,13 @@ pub(super) fn patiently<T>(
     retry::as_long_as(goes_on, ask)
 }
 
+/// How the names of a directory's points begin.
+pub(super) fn prefix(directory: &Directory) -> String {
+    // With the path in it, the copy of a directory does not remove the bookmark of the original.
+    let identity = [directory.manifest().id.as_bytes(), directory.path().as_os_str().as_bytes()].concat();
+    format!("backup-{}-", &blake3::hash(&identity).to_hex()[..8])
+}
+
 /// The points of one directory in some volumes.
 pub(super) struct Points<'a> {
     invocation: &'a Invocation,
@@ -57,10 +64,7 @@ impl<'a> Points<'a> {
         volumes: &'a [String],
         interrupt: &'a Interrupt,
     ) -> Self {
-        // With the path in it, the copy of a directory does not remove the bookmark of the original.
-        let identity = [directory.manifest().id.as_bytes(), directory.path().as_os_str().as_bytes()].concat();
-        let prefix = format!("backup-{}-", &blake3::hash(&identity).to_hex()[..8]);
-        Self { invocation, interrupt, volumes, prefix }
+        Self { invocation, interrupt, volumes, prefix: prefix(directory) }
     }
 
     /// Takes a snapshot of all volumes at one instant, and returns its name.

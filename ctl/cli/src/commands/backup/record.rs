@@ -8,21 +8,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use blkrepl_api::backups::{Holding, TargetStatus, place_of};
 use blkrepl_api::health::quoted;
+use blkrepl_api::storage::StorageKind;
 use blkrepl_api::when;
-use blkrepl_api::{StatusView, VolumeView, client, request};
-use blkrepl_backup::{Directory, Findings, Survey};
+use blkrepl_api::{Refusal, StatusView, VolumeView, client, request};
+use blkrepl_backup::{Directory, Evidence, Findings, History, Survey};
 use blkrepl_cluster::Level;
 use blkrepl_disks::{backup_target, boot_mounts};
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_host::{console, mounts};
 
+use super::evidence;
 use super::points::patiently;
 use crate::run::Invocation;
 
 /// The most volumes in one request.
 const HOLDINGS_MAX: usize = 16;
-const VANISHED: &str = "the earlier backups have vanished";
 
 /// The record of some volumes in one directory.
 pub(super) struct Record<'a> {
@@ -32,8 +33,12 @@ pub(super) struct Record<'a> {
     volumes: Vec<&'a VolumeView>,
     path: &'a Path,
     place: String,
+    /// Backups that have vanished are no longer a finding.
+    accepts_loss: bool,
     /// What the cluster has from this node, by the id of each volume.
     told: RefCell<BTreeMap<String, Holding>>,
+    /// What this command has last found, by the id of each volume. It is newer than the status.
+    found: RefCell<BTreeMap<String, Holding>>,
 }
 
 /// A path as the cluster state has it.
@@ -49,7 +54,8 @@ pub(super) fn impatient() -> Interrupt {
 }
 
 /// Tells the cluster of this machine, if there is one, what a command has found or left in the directory at `path`.
-/// Without a `directory`, there is none.
+/// Without a `directory`, there is none. `findings` are those of an operator's check, which accepts that backups have
+/// vanished.
 pub(super) fn update(
     invocation: &Invocation,
     path: &Path,
@@ -71,7 +77,10 @@ pub(super) fn update(
     record.volumes =
         record.volumes.iter().copied().filter(|volume| record.known(volume).is_some_and(is_it)).collect();
     match directory {
-        Some(directory) => record.holdings(directory, findings),
+        Some(directory) => {
+            record.accepts_loss = findings.is_some();
+            record.holdings(directory, findings);
+        }
         None => record.failure(&anyhow::anyhow!("{} has no backups on {}", record.place, status.asked), None),
     }
 }
@@ -89,7 +98,7 @@ impl<'a> Record<'a> {
         let mut place = place(path);
         // The record may have another spelling. Only a target with this manifest is looked at, because others may hang.
         if targets().all(|target| target.place != place)
-            && let Ok(directory) = Directory::for_listing(path)
+            && let Ok(directory) = Directory::for_reading(path, interrupt)
             && let Some(same) = targets().find(|target| {
                 target.holding.directory.as_ref() == Some(&directory.manifest().id)
                     && Path::new(&target.place).canonicalize().is_ok_and(|real| real == directory.path())
@@ -97,7 +106,17 @@ impl<'a> Record<'a> {
         {
             place.clone_from(&same.place);
         }
-        let record = Self { invocation, interrupt, status, volumes, path, place, told: RefCell::default() };
+        let record = Self {
+            invocation,
+            interrupt,
+            status,
+            volumes,
+            path,
+            place,
+            accepts_loss: false,
+            told: RefCell::default(),
+            found: RefCell::default(),
+        };
         for volume in &record.volumes {
             let seen = record.known(volume).filter(|known| known.seen_by.contains(&status.asked));
             record.told.borrow_mut().extend(seen.map(|known| (volume.id.clone(), known.holding.clone())));
@@ -107,6 +126,36 @@ impl<'a> Record<'a> {
 
     fn known(&self, volume: &'a VolumeView) -> Option<&'a TargetStatus> {
         volume.targets().iter().find(|target| target.place == self.place)
+    }
+
+    /// Whether the cluster knows of backups in the directory.
+    pub(super) fn is_known(&self) -> bool {
+        self.volumes.iter().any(|volume| self.known(volume).is_some_and(|known| known.holding.count > 0))
+    }
+
+    /// Whether [`Self::holdings`] has found that the directory has lost backups or pins since the last check.
+    pub(super) fn has_gone_back(&self) -> bool {
+        self.found.borrow().values().any(|holding| holding.has_vanished)
+    }
+
+    /// Whether a plan backs one of the volumes up to the directory.
+    pub(super) fn has_plan(&self) -> bool {
+        self.volumes.iter().any(|volume| self.known(volume).is_some_and(|known| known.plan.is_some()))
+    }
+
+    /// The bytes that backups leave free, if the asked node has replicas on the directory's file system.
+    pub(super) fn reserve(&self, directory: &Directory) -> u64 {
+        let mounts = mounts::own();
+        let device = |path: &Path| mounts::at(&mounts, path).map(|mount| &mount.number);
+        let own = device(directory.path());
+        let node = self.status.nodes.iter().find(|node| node.name == self.status.asked);
+        let real = |path: &str| Path::new(path).canonicalize().unwrap_or_else(|_| path.into());
+        let dirs = node.iter().flat_map(|node| &node.storage).filter(|it| it.kind == StorageKind::Dir);
+        let rooms =
+            dirs.filter(|it| own.is_some() && device(&real(&it.path)) == own).filter_map(|it| it.room);
+        let taken =
+            || directory.manifest().images.iter().map(|image| image.file_bytes).fold(0, u64::saturating_add);
+        rooms.max_by_key(|room| room.promised_bytes).map_or(0, |room| blkrepl_backup::reserve(room, taken()))
     }
 
     /// Fails if a backup would begin a new directory where regular backups should be, as in an empty mount point.
@@ -207,29 +256,45 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Records what the directory holds, unless the cluster knows that. `findings` are those of a check just now.
+    /// Records what the directory holds, unless the cluster knows that. `findings` are those of a check just now, which
+    /// a read-only directory does not remember.
     pub(super) fn holdings(&self, directory: &Directory, findings: Option<&Findings>) {
-        let survey = Survey::new(directory, findings, when::now());
+        if self.status.feature_level < Level::PLANS.into() {
+            return;
+        }
+        let evidence = match self.evidence(directory) {
+            Ok(evidence) => evidence,
+            Err(refusal) => return self.untold(&refusal),
+        };
+        let mut listing = directory.listing();
+        let mut around = directory.surroundings(self.reserve(directory));
+        if let Some(findings) = findings {
+            listing.problems =
+                findings.losses.iter().map(|(file, loss)| (&**file, loss.why.clone())).collect();
+            around.checked = Some(when::now());
+        }
+        let survey = Survey::new(listing, around, when::now());
         if directory.check_current().is_err() {
             // The command that has changed the directory tells the cluster.
             return;
         }
         let mut news = Vec::new();
-        if self.status.feature_level >= Level::PLANS.into() {
-            for volume in self.volumes.iter() {
-                let mut holding = survey.holding(&volume.id);
-                // A timer may have several disks at one path in turn.
-                if let Some(TargetStatus { plan: Some(_), holding: known, .. }) = self.known(volume) {
-                    let is_other =
-                        known.count > 0 && known.directory.is_some() && known.directory != holding.directory;
-                    holding.has_vanished = is_other || known.has_vanished && findings.is_none();
-                    holding.damage = holding.damage.or(holding.has_vanished.then(|| VANISHED.into()));
-                }
-                if self.told.borrow_mut().insert(volume.id.clone(), holding.clone()).as_ref()
-                    != Some(&holding)
-                {
-                    news.push((volume.id.clone(), holding));
-                }
+        for (volume, own) in self.volumes.iter().zip(&evidence) {
+            let mut holding = survey.holding(own, &evidence);
+            if let Some(known) = self.known(volume)
+                && !self.accepts_loss
+            {
+                let found = self.found.borrow();
+                Survey::compare(
+                    &mut holding,
+                    found.get(&volume.id).unwrap_or(&known.holding),
+                    known.plan.is_some(),
+                );
+            }
+            self.found.borrow_mut().insert(volume.id.clone(), holding.clone());
+            holding.fit_to(Level::try_from(self.status.feature_level).unwrap_or(Level::NEWEST));
+            if self.told.borrow_mut().insert(volume.id.clone(), holding.clone()).as_ref() != Some(&holding) {
+                news.push((volume.id.clone(), holding));
             }
         }
         for holdings in news.chunks(HOLDINGS_MAX) {
@@ -238,44 +303,47 @@ impl<'a> Record<'a> {
                 holdings: holdings.iter().cloned().collect(),
             };
             if let Err(refusal) = patiently(self.interrupt, || self.invocation.ask(&request)) {
-                return console::err(format_args!(
-                    "health will not know what {} holds: {refusal}",
-                    self.place
-                ));
+                return self.untold(&refusal);
             }
         }
     }
 
-    /// Reads all backups again if that was last done `interval_s` ago, and records the result.
-    pub(super) fn check_if_due(&self, directory: Directory, interval_s: u64) -> Result<()> {
-        if !Survey::new(&directory, None, when::now()).is_check_due(interval_s, when::now()) {
-            return Ok(());
-        }
-        self.check(directory)?.note_check(when::now())
+    fn untold(&self, refusal: &Refusal) {
+        console::err(format_args!("health will not know what {} holds: {refusal}", self.place));
     }
 
-    /// The same if something has written to a file, so that no new backup rests on what that has spoiled. Returns the
-    /// directory, which `open` opens for writing again after a check.
-    pub(super) fn check_if_touched(
-        &self,
-        directory: Directory,
-        open: impl FnOnce() -> Result<Directory>,
-    ) -> Result<Directory> {
-        if !directory.is_touched() {
-            return Ok(directory);
+    /// Asks for a volume's bookmarks only if the cluster's record does not show that it goes on from a branch.
+    fn evidence(&self, directory: &Directory) -> Result<Vec<Evidence>, Refusal> {
+        let Self { invocation, interrupt, .. } = *self;
+        let mut all = evidence::on_record(invocation, self.status, &self.volumes, directory, interrupt)?;
+        let history = History::of(directory.manifest());
+        for one in all.iter_mut().filter(|one| !one.record.is_suspended && history.course(one).head.is_none())
+        {
+            let _not_served = evidence::add_bookmarks(invocation, one, directory, &impatient());
         }
-        // On a full disk, pruning has to come first.
-        self.check(directory)?.note_check(when::now()).unwrap_or_else(console::err);
-        open()
+        Ok(all)
     }
+}
 
-    /// Exchanges the lock for the shared one, so that no restore has to wait for the check.
-    fn check(&self, directory: Directory) -> Result<Directory> {
-        drop(directory);
-        let directory = Directory::for_reading(self.path, self.interrupt)?;
-        let findings = blkrepl_backup::check(&directory).context("the backups could not be checked")?;
-        findings.files.iter().for_each(console::err);
-        self.holdings(&directory, Some(&findings));
-        Ok(directory)
-    }
+/// Reads all backups at `path` again, and records the result for the volumes with these names. Backups may be made
+/// meanwhile.
+pub(super) fn check(
+    invocation: &Invocation,
+    names: &[String],
+    path: &Path,
+    interrupt: &Interrupt,
+) -> Result<()> {
+    let directory = Directory::for_reading(path, interrupt)?;
+    let findings = blkrepl_backup::check(&directory).context("the backups could not be checked")?;
+    findings.files.iter().for_each(console::err);
+    let noted = directory.note_check(when::now());
+    // Only now, because the check may have taken hours.
+    let status = invocation.partial_status(&Vec::from_iter(names.iter().map(String::as_str)))?;
+    Record::of(invocation, &status, names, path, interrupt).holdings(&directory.anew()?, Some(&findings));
+    noted
+}
+
+/// Whether a file was neither written nor checked in the last `interval_s`.
+pub(super) fn is_check_due(directory: &Directory, interval_s: u64) -> bool {
+    Survey::new(directory.listing(), directory.surroundings(0), when::now()).is_check_due(interval_s)
 }

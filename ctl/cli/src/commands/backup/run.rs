@@ -1,6 +1,8 @@
 //! `blkrepl backup run`: for an operator, and as the job that a node starts for a plan.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,8 +10,8 @@ use blkrepl_api::health::quoted;
 use blkrepl_api::plans::{CHECK_INTERVAL_S, GroupView, PlanView, is_due};
 use blkrepl_api::request::JobEnd;
 use blkrepl_api::when;
-use blkrepl_api::{RefusalKind, client, request};
-use blkrepl_backup::{Directory, Format, Options, Wish};
+use blkrepl_api::{Refusal, RefusalKind, StatusView, client, request};
+use blkrepl_backup::{Backup, Directory, Format, Options, Owner, Surroundings, Survey, Terms, Wish};
 use blkrepl_cluster::Level;
 use blkrepl_disks::backup_target;
 use blkrepl_host::errors::with_next_step;
@@ -20,7 +22,8 @@ use clap::{Args, ValueHint};
 
 use super::description;
 use super::job::{Job, Taken, find_volumes};
-use super::record::Record;
+use super::record::{self, Record};
+use super::rota::{Place, Rota, Work};
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -30,6 +33,9 @@ const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 const CONSENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a job that has to end may take to remove its unfinished files.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a job looks whether more work may begin, and how often it reads its plan again while work lasts.
+const ROTA_INTERVAL: Duration = Duration::from_millis(250);
+const PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Make the backups of a plan now, on this machine, and wait for them.
 ///
@@ -61,14 +67,15 @@ impl BackupRunArgs {
 
     fn by_hand(&self, invocation: &Invocation, interrupt: &Interrupt) -> Result<()> {
         let plan = self.plan(invocation)?;
+        let options = options_of(&plan);
         let mut all = Vec::new();
         let mut failures = Vec::new();
         let idle = "the plan has no volume that can be backed up now; `blkrepl backup plan` tells why";
         ensure!(plan.active().next().is_some(), RefusalKind::InUse.with(idle));
         for group in plan.active() {
             go_on(interrupt)?;
-            match self.work(invocation, &plan, group, interrupt) {
-                Ok(taken) => all.push(taken),
+            match self.work(invocation, &plan, group, &options, interrupt) {
+                Ok((taken, _)) => all.push(taken),
                 Err(error) => {
                     failures.push(retold(&error, |why| format!("{}: {why}", group.volumes.join(","))))
                 }
@@ -95,14 +102,67 @@ impl BackupRunArgs {
         let beat = beat.clone();
         let flag = interrupt.clone();
         std::thread::Builder::new().spawn(move || end_without_consent(&socket, &beat, &flag))?;
-        for group in plan.active() {
-            let text = self
-                .work(invocation, &plan, group, interrupt)
-                .map_or_else(|why| with_next_step(&why), |it| it.text);
-            text.lines().filter(|line| !line.is_empty()).for_each(console::out);
-            go_on(interrupt)?;
-        }
-        Ok(())
+        self.work_on_all(invocation, plan, interrupt)
+    }
+
+    /// Works on the directories in the order that the [`Rota`] gives, each on a thread of its own.
+    fn work_on_all(&self, invocation: &Invocation, mut plan: PlanView, interrupt: &Interrupt) -> Result<()> {
+        let options = &options_of(&plan);
+        let started = Instant::now();
+        let mut rota = Rota::default();
+        let mut unserved = unserved_volumes(invocation, &plan);
+        let mut looked = Instant::now();
+        let (report, reports) = mpsc::channel();
+        std::thread::scope(|scope| {
+            loop {
+                go_on(interrupt)?;
+                let is_troubled = |it: &GroupView| {
+                    it.failure.is_some() || it.volumes.iter().any(|name| unserved.contains(name))
+                };
+                let places =
+                    plan.active().map(|group| Place { path: &group.place, is_troubled: is_troubled(group) });
+                let period = plan.spec.settings.last_due(when::now());
+                if let Some(work) = rota.next(&Vec::from_iter(places), period, started.elapsed()) {
+                    let (Work::Backup(place) | Work::Check(place)) = &work;
+                    let groups = Vec::from_iter(plan.active().find(|group| group.place == *place).cloned());
+                    let part = PlanView { groups, ..plan.clone() };
+                    let report = report.clone();
+                    std::thread::Builder::new().spawn_scoped(scope, move || {
+                        let is_check_due = self.work_on_one(invocation, &part, &work, options, interrupt);
+                        let _job_has_ended = report.send((work, is_check_due));
+                    })?;
+                } else if rota.is_idle() {
+                    return Ok(());
+                } else if let Ok((work, is_check_due)) = reports.recv_timeout(ROTA_INTERVAL) {
+                    rota.end(&work, is_check_due);
+                } else if looked.elapsed() >= PLAN_INTERVAL {
+                    // Volumes may have come and gone. A change of the settings ends the job.
+                    plan = self.plan(invocation).unwrap_or(plan);
+                    unserved = unserved_volumes(invocation, &plan);
+                    looked = Instant::now();
+                }
+            }
+        })
+    }
+
+    /// Does a piece of work on the only directory of `part`. True if that is to be checked.
+    fn work_on_one(
+        &self,
+        invocation: &Invocation,
+        part: &PlanView,
+        work: &Work,
+        options: &Options,
+        interrupt: &Interrupt,
+    ) -> bool {
+        let Some(group) = part.groups.first() else { return false };
+        let worked = match work {
+            Work::Backup(_) => self.work(invocation, part, group, options, interrupt),
+            Work::Check(_) => check(invocation, group, interrupt).map(|()| Default::default()),
+        };
+        let (text, is_check_due) =
+            worked.map_or_else(|why| (with_next_step(&why), false), |(taken, is_due)| (taken.text, is_due));
+        text.lines().filter(|line| !line.is_empty()).for_each(console::out);
+        is_check_due
     }
 
     /// The plan, if this machine has the tools for it.
@@ -113,14 +173,15 @@ impl BackupRunArgs {
         blkrepl_backup::check_installed().map(|()| plan)
     }
 
-    /// Works on one directory, and records how that has ended.
+    /// Works on one directory, and records how that has ended. Also says whether a check is due.
     fn work(
         &self,
         invocation: &Invocation,
         plan: &PlanView,
         group: &GroupView,
+        options: &Options,
         interrupt: &Interrupt,
-    ) -> Result<Taken> {
+    ) -> Result<(Taken, bool)> {
         let settings = &plan.spec.settings;
         let to = Path::new(&group.place);
         let open = || {
@@ -131,17 +192,23 @@ impl BackupRunArgs {
         };
         let directory = open();
         // Only now, because the lock may have taken hours.
-        let status = invocation.partial_status(&Vec::from_iter(group.volumes.iter().map(String::as_str)))?;
+        let status = status_of(invocation, group)?;
         let record = Record::of(invocation, &status, &group.volumes, to, interrupt);
-        let job = Job {
+        let is_planned = self.job.is_some();
+        let owner = if is_planned { Owner::Plan(plan.name.clone()) } else { Owner::Run(plan.name.clone()) };
+        let mut job = Job {
             invocation,
             interrupt,
+            status: &status,
             volumes: find_volumes(&status, &group.volumes)?,
+            evidence: Vec::new(),
             to,
-            keep: if self.job.is_some() { settings.keep.as_ref() } else { None },
-            wish: Wish { is_full: self.full, full_every_s: settings.full_every() },
-            options: Options { compresses: !settings.no_compress, rate: settings.rate },
-            every_s: self.job.is_some().then(|| settings.interval()),
+            owner,
+            terms: is_planned.then(|| terms_of(plan)),
+            has_gone_back: false,
+            wish: Wish { is_full: self.full, full_every_s: settings.full_every(), room: None },
+            options: options.clone(),
+            every_s: is_planned.then(|| settings.interval()),
             pins: false,
             // A service that runs nowhere has nothing to freeze, and a label also covers volumes without a service.
             freezes: settings.freeze
@@ -149,29 +216,24 @@ impl BackupRunArgs {
                     status.services.iter().any(|it| it.volumes.contains(name) && it.place().is_some())
                 }),
         };
-        let worked = directory.and_then(|directory| {
-            let mut directory = record.check_if_touched(directory, open)?;
-            record.holdings(&directory, None);
-            let newest = job.whole_backups(&directory).pop();
-            let last = newest.map(|backup| backup.time());
-            let is_outdated = || {
-                newest.is_some_and(|backup| {
-                    description::is_outdated(invocation, &job.volumes, &directory, backup)
-                })
-            };
-            let mut taken = Taken { skipped: true, time: last, ..Taken::default() };
-            if self.job.is_none() || is_due(settings, last, when::now()) || is_outdated() {
-                if self.job.is_some() && last.is_none() {
-                    check_not_lost(&job, &directory, &plan.name)?;
-                }
-                taken = job.take(&mut directory)?;
+        let worked = directory.and_then(|mut directory| {
+            directory.set_reserve(record.reserve(&directory));
+            // No new backup may rest on a file that something has written to. On a full disk, pruning has to go on.
+            if directory.is_touched() {
+                record::check(invocation, &group.volumes, to, interrupt).unwrap_or_else(console::err);
             }
+            record.holdings(&directory, None);
+            job.has_gone_back = record.has_gone_back();
+            job.ask_volumes(&mut directory, false)?;
+            let mut taken = match not_due(&job, &directory, plan)? {
+                Some(time) => Taken { skipped: true, time: Some(time), ..Taken::default() },
+                None => job.take(&mut directory)?,
+            };
             let pruned = job.prune(&mut directory, &mut taken);
             record.holdings(&directory, None);
-            if self.job.is_some() {
-                record.check_if_due(directory, settings.check_every_s.unwrap_or(CHECK_INTERVAL_S))?;
-            }
-            pruned.map(|()| taken)
+            let is_check_due =
+                record::is_check_due(&directory, settings.check_every_s.unwrap_or(CHECK_INTERVAL_S));
+            pruned.map(|()| (taken, is_check_due))
         });
         match &worked {
             Ok(_) if group.failure.is_some() || plan.trouble.is_some() => record.recovery(),
@@ -180,6 +242,57 @@ impl BackupRunArgs {
         }
         worked
     }
+}
+
+/// The rule of a plan.
+pub(super) fn terms_of(plan: &PlanView) -> Terms {
+    Terms {
+        owner: Owner::Plan(plan.name.clone()),
+        keep: plan.spec.settings.keep.clone(),
+        has_consent: plan.has_consent(when::now()),
+        has_plan: true,
+    }
+}
+
+fn options_of(plan: &PlanView) -> Options {
+    Options::new(!plan.spec.settings.no_compress, plan.spec.settings.rate)
+}
+
+fn status_of(invocation: &Invocation, group: &GroupView) -> Result<StatusView, Refusal> {
+    invocation.partial_status(&Vec::from_iter(group.volumes.iter().map(String::as_str)))
+}
+
+/// The volumes that are not served, if the plan has several directories.
+fn unserved_volumes(invocation: &Invocation, plan: &PlanView) -> BTreeSet<String> {
+    let status = if plan.groups.len() > 1 { invocation.status().ok() } else { None };
+    status.into_iter().flat_map(|it| it.volumes).filter(|it| !it.serving).map(|it| it.name).collect()
+}
+
+/// The time of the backup that makes another one needless; `None` if one is due, or an operator asks for it.
+fn not_due(job: &Job<'_>, directory: &Directory, plan: &PlanView) -> Result<Option<u64>> {
+    let Some(terms) = &job.terms else { return Ok(None) };
+    let survey = Survey::new(directory.listing(), Surroundings::default(), when::now());
+    if survey.newest(&job.evidence, |_| true).is_none() {
+        check_not_lost(job, directory, &plan.name)?;
+    }
+    let newest = survey.last_lasting(&job.evidence, terms).filter(|backup| {
+        !is_due(&plan.spec.settings, Some(backup.time()), when::now())
+            && !description::is_outdated(job.invocation, &job.volumes, directory, *backup)
+    });
+    Ok(newest.map(Backup::time))
+}
+
+/// Checks one directory, and records how that has ended.
+fn check(invocation: &Invocation, group: &GroupView, interrupt: &Interrupt) -> Result<()> {
+    let to = Path::new(&group.place);
+    let checked = record::check(invocation, &group.volumes, to, interrupt);
+    if let Err(error) = &checked
+        && !interrupt.is_set()
+    {
+        Record::of(invocation, &status_of(invocation, group)?, &group.volumes, to, interrupt)
+            .failure(error, None);
+    }
+    checked
 }
 
 fn check_target(plan: &PlanView) -> Result<()> {

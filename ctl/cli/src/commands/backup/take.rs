@@ -1,6 +1,8 @@
 //! `blkrepl backup VOLUMES --to DIR`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
@@ -9,7 +11,7 @@ use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, time};
-use blkrepl_backup::{Backup, Directory, Format, Options, Wish};
+use blkrepl_backup::{Backup, Directory, Format, Options, Owner, Surroundings, Survey, Terms, Wish};
 use blkrepl_host::args::any_path;
 use blkrepl_host::console;
 use blkrepl_host::remote_place::check_local;
@@ -17,9 +19,9 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::retold;
 use clap::Args;
 
-use super::job::{Job, Taken, find_volumes};
+use super::job::{Job, Taken, find_volumes, preview};
 use super::plan::Keep;
-use super::record::Record;
+use super::record::{self, Record};
 use crate::run::Invocation;
 
 /// The values of `--every`, in seconds.
@@ -35,10 +37,17 @@ pub(super) struct TakeArgs {
     #[arg(long, required = true, value_name = "DIR", value_parser = any_path())]
     to: Option<PathBuf>,
     /// Which backups to keep, such as 7x1d,4x1w: the first one of each of the last 7 days and 4 weeks that have one,
-    /// and the newest. The other backups of these volumes are removed, unless they are pinned. With --every, the
-    /// backups that were made without --every stay, too [default: all].
+    /// and the newest. The other backups that this command has made of these volumes, with the same --every, are
+    /// removed unless they are pinned. A changed rule waits a day before it removes what the former one kept [default:
+    /// all].
     #[arg(long, value_name = "RULES", value_parser = parse_keep)]
     keep: Option<Keep>,
+    /// Let a changed --keep remove backups at once.
+    #[arg(long, short, requires = "keep")]
+    yes: bool,
+    /// Only say which of the present backups --keep removes. Make no backup.
+    #[arg(long, requires = "keep")]
+    dry_run: bool,
     /// Write a full image, which rests on no earlier backup.
     #[arg(long)]
     full: bool,
@@ -70,13 +79,14 @@ pub(super) type Names = Vec<String>;
 
 impl TakeArgs {
     pub(super) fn is_empty(&self) -> bool {
-        let Self { volumes, to, keep, full, full_every, pin, no_compress, rate, freeze, every } = self;
+        let Self { volumes, to, keep, full, full_every, pin, no_compress, rate, freeze, every, yes, dry_run } =
+            self;
         let has_value = volumes.is_some()
             || to.is_some()
             || keep.is_some()
             || full_every.is_some()
             || rate.or(*every).is_some();
-        !(has_value || *full || *pin || *no_compress || *freeze)
+        !(has_value || *full || *pin || *no_compress || *freeze || *yes || *dry_run)
     }
 
     /// A plan refuses such a period. Here it is only a warning, so that a timer that has it goes on making backups.
@@ -94,13 +104,57 @@ impl TakeArgs {
             .zip(self.to.as_ref())
             .context("name the volumes, and the directory with --to")?;
         self.warn_of_minutes();
+        let interrupt = &Interrupt::install().context("cannot handle signals")?;
+        if !self.once(invocation, names, to, interrupt, true)? {
+            return Ok(());
+        }
+        // The timer does not fire while this process runs, so the process makes the backups that fall due meanwhile.
+        std::thread::scope(|scope| {
+            let (end, ended) = mpsc::channel();
+            let check = move || end.send(record::check(invocation, names, to, interrupt));
+            std::thread::Builder::new().spawn_scoped(scope, check)?;
+            loop {
+                match ended.recv_timeout(Duration::from_secs(self.every.unwrap_or(*EVERY_S.end()))) {
+                    Ok(Err(error)) => {
+                        let status = invocation.status()?;
+                        Record::of(invocation, &status, names, to, interrupt).failure(&error, self.every);
+                        return Err(error);
+                    }
+                    Err(RecvTimeoutError::Timeout) => {
+                        let _is_check_due = self
+                            .once(invocation, names, to, interrupt, false)
+                            .inspect_err(|it| console::err(it));
+                    }
+                    _ => return Ok(()),
+                }
+            }
+        })
+    }
+
+    fn owner(&self) -> Owner {
+        self.every.map_or(Owner::Hand, Owner::Timer)
+    }
+
+    /// Makes a backup if one is due, and prunes. True if a timer has to check the directory.
+    fn once(
+        &self,
+        invocation: &Invocation,
+        names: &[String],
+        to: &Path,
+        interrupt: &Interrupt,
+        prints: bool,
+    ) -> Result<bool> {
         invocation.catch_up();
         let begun = when::now();
         let status = invocation.status()?;
-        let skip = |text| {
-            let taken = Taken { skipped: true, text, ..Taken::default() };
-            invocation.print(&taken, || taken.text.clone())
+        let print = |taken: &Taken| match prints {
+            true => invocation.print(taken, || taken.text.clone()),
+            false => {
+                console::err(&taken.text);
+                Ok(())
+            }
         };
+        let skip = |text| print(&Taken { skipped: true, text, ..Taken::default() }).map(|()| false);
         if self.every.is_some() && status.nodes.iter().any(|node| node.name == status.asked && node.vote_only)
         {
             return skip(format!("{} only votes, and leaves backups to the other nodes", status.asked));
@@ -113,8 +167,20 @@ impl TakeArgs {
             );
             return if self.every.is_some() { skip(why) } else { Err(RefusalKind::InUse.with(why).into()) };
         }
-        let interrupt = &Interrupt::install().context("cannot handle signals")?;
         let record = Record::of(invocation, &status, names, to, interrupt);
+        // A command without --keep leaves the rule of other commands alone, but a timer has all its settings.
+        let terms = (self.keep.is_some() || self.every.is_some()).then(|| Terms {
+            owner: self.owner(),
+            keep: self.keep.clone().flatten(),
+            has_consent: self.yes,
+            has_plan: record.has_plan(),
+        });
+        if let Some(terms) = &terms
+            && self.dry_run
+        {
+            let text = preview(invocation, &status, names, to, terms, "would remove")?;
+            return skip(text.unwrap_or_else(|| "would remove none of the present backups".into()));
+        }
         let failed = |error: anyhow::Error| {
             record.failure(&error, self.every);
             retold(&error, |why| format!("no backup was made: {why}"))
@@ -124,14 +190,22 @@ impl TakeArgs {
         if self.pin {
             super::pin::check_lasts(status.feature_level).map_err(|refusal| failed(refusal.into()))?;
         }
-        let job = Job {
+        let mut job = Job {
             invocation,
             interrupt,
+            status: &status,
             volumes: find_volumes(&status, names).map_err(|refusal| failed(refusal.into()))?,
+            evidence: Vec::new(),
             to,
-            keep: self.keep.as_ref().and_then(Option::as_ref),
-            wish: Wish { is_full: self.full, full_every_s: self.full_every.and_then(Cycle::unless_off) },
-            options: Options { compresses: !self.no_compress, rate: self.rate.unwrap_or(0) },
+            owner: self.owner(),
+            terms,
+            has_gone_back: false,
+            wish: Wish {
+                is_full: self.full,
+                full_every_s: self.full_every.and_then(Cycle::unless_off),
+                room: None,
+            },
+            options: Options::new(!self.no_compress, self.rate.unwrap_or(0)),
             every_s: self.every,
             pins: self.pin,
             freezes: self.freeze,
@@ -141,29 +215,41 @@ impl TakeArgs {
             .and_then(|()| record.check_there(self.every.is_some()))
             .and_then(|()| Directory::for_writing(to, Format::at(status.feature_level), interrupt))
             .map_err(failed)?;
-        let is_recent = |backup: &Backup<'_>| {
-            self.every.is_some_and(|every| {
-                backup.0[0].every_s == Some(every) && backup.time().abs_diff(begun) < every / 2
-            })
-        };
-        if let Some(recent) = job.whole_backups(&directory).into_iter().rfind(is_recent) {
+        directory.set_reserve(record.reserve(&directory));
+        // The next backup would hide that the directory has gone back in time.
+        if record.is_known() {
             record.holdings(&directory, None);
-            return skip(format!(
-                "no backup is due: {} has one of {}",
-                to.display(),
-                when::shown(recent.time())
-            ));
         }
-        let mut taken = job.take(&mut directory).map_err(failed)?;
-        record.success(taken.time.unwrap_or(begun), self.every);
-        let pruned = job.prune(&mut directory, &mut taken);
+        job.has_gone_back = record.has_gone_back();
+        let recent = self.recent(&mut job, &mut directory, begun).map_err(failed)?;
+        let mut taken = match recent {
+            Some(time) => {
+                let text = format!("no backup is due: {} has one of {}", to.display(), when::shown(time));
+                Taken { skipped: true, text, ..Taken::default() }
+            }
+            None => job.take(&mut directory).map_err(failed)?,
+        };
+        if let Some(time) = taken.time {
+            record.success(time, self.every);
+        }
+        let pruned =
+            if recent.is_none() || self.yes { job.prune(&mut directory, &mut taken) } else { Ok(()) };
         record.holdings(&directory, None);
-        invocation.print(&taken, || taken.text.clone())?;
-        if self.every.is_some() {
-            record
-                .check_if_due(directory, CHECK_INTERVAL_S)
-                .inspect_err(|error| record.failure(error, self.every))?;
-        }
-        pruned
+        print(&taken)?;
+        pruned.map(|()| {
+            self.every.is_some() && recent.is_none() && record::is_check_due(&directory, CHECK_INTERVAL_S)
+        })
+    }
+
+    /// The time of the backup that a timer has made within half its interval of the time `now`.
+    fn recent(&self, job: &mut Job<'_>, directory: &mut Directory, now: u64) -> Result<Option<u64>> {
+        let Some(every) = self.every else { return Ok(None) };
+        job.ask_volumes(directory, false)?;
+        let survey = Survey::new(directory.listing(), Surroundings::default(), now);
+        let newest = job.terms.as_ref().and_then(|terms| {
+            // Below feature level 13, the backups of a timer and of a plan look alike.
+            survey.last_lasting(&job.evidence, &Terms { has_plan: false, ..terms.clone() })
+        });
+        Ok(newest.map(Backup::time).filter(|time| time.abs_diff(now) < every / 2))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use blkrepl_api::health::{listed, quoted};
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::PointId;
@@ -11,7 +12,10 @@ use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind};
 use serde::Serialize;
 
-use blkrepl_backup::{Backup, ContentHash, Directory, Image, Loss};
+use blkrepl_backup::{Backup, ContentHash, Directory, History, Image, Listing, Loss};
+
+const REBUILT: &str =
+    "the manifest is lost, so this list comes from the files; the next backup writes it again";
 
 /// The result of `backup list` and `backup check`.
 #[derive(Serialize)]
@@ -33,6 +37,9 @@ pub(super) struct BackupView {
     pinned: bool,
     /// The interval of the schedule that has made it, in seconds.
     every_s: Option<u64>,
+    /// Whose rule may remove it, such as "plan db"; absent if an earlier release has made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<String>,
     pub(super) volumes: Vec<ImageView>,
 }
 
@@ -45,6 +52,9 @@ pub(super) struct ImageView {
     base: Option<String>,
     file_bytes: u64,
     hash: ContentHash,
+    /// Only in a list, and if the volume's backups have forked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    branch: Option<BranchView>,
     /// Why it cannot be restored, as far as the command has looked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) problem: Option<String>,
@@ -54,6 +64,16 @@ pub(super) struct ImageView {
     /// Other blocks are wrong, at unknown places.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost_elsewhere: bool,
+}
+
+#[derive(Serialize)]
+struct BranchView {
+    /// Counts the volume's branches from 1, in the order of their first backups.
+    number: usize,
+    /// An operator has chosen another one, or another volume has taken the name.
+    is_closed: bool,
+    /// This backup is its newest, which no rule removes.
+    is_head: bool,
 }
 
 #[derive(Serialize)]
@@ -70,7 +90,19 @@ impl ImageView {
             lost.map(|range| LostView { offset: range.start, bytes: range.end - range.start }).collect();
         let problem = loss.map(Loss::to_string);
         let lost_elsewhere = loss.is_some_and(|loss| loss.is_unlocated);
-        Self { volume, volume_id, size, file, base, file_bytes, hash, problem, lost, lost_elsewhere }
+        Self {
+            volume,
+            volume_id,
+            size,
+            file,
+            base,
+            file_bytes,
+            hash,
+            branch: None,
+            problem,
+            lost,
+            lost_elsewhere,
+        }
     }
 }
 
@@ -94,7 +126,7 @@ impl Changed {
 
 /// The backups with these names, oldest first. A name is a file, with or without its directory, a time or an id.
 pub(super) fn find<'d>(directory: &'d Directory, names: &[String]) -> Result<Vec<Backup<'d>>, Refusal> {
-    let mut backups = directory.backups();
+    let mut backups = directory.listing().backups;
     let mut ids = Vec::new();
     for name in names.iter().map(|name| name.trim()) {
         let is_here =
@@ -126,7 +158,7 @@ pub(super) fn namesakes(backups: &[Backup<'_>]) -> BTreeMap<String, String> {
     let mut newest = BTreeMap::new();
     let mut notes = BTreeMap::new();
     for image in backups.iter().rev().flat_map(|backup| backup.0) {
-        if *newest.entry(&image.volume).or_insert(&image.volume_id) != &image.volume_id {
+        if !newest.entry(&image.volume).or_insert(image).is_same_volume(image) {
             let name = &image.volume;
             let time = when::shown(image.time);
             let note =
@@ -140,11 +172,41 @@ pub(super) fn namesakes(backups: &[Backup<'_>]) -> BTreeMap<String, String> {
 impl DirectoryView {
     /// Without the `losses` that a check has just found, it has the problems that are known.
     pub(super) fn of(directory: &Directory, losses: Option<&BTreeMap<String, Loss>>) -> Self {
-        let (all, known) = directory.listing();
-        let image = |image: &Image| match losses {
-            Some(losses) => ImageView::of(image, losses.get(&image.file)),
-            None => ImageView { problem: known.get(&*image.file).cloned(), ..ImageView::of(image, None) },
+        let Listing { backups: all, problems: known, manifest, .. } = directory.listing();
+        let history = History::of(manifest);
+        let mut numbers = BTreeMap::new();
+        for image in all.iter().flat_map(|backup| backup.0) {
+            if !numbers.contains_key(image.branch()) {
+                let others = history.others(image);
+                let earlier = others.iter().filter(|head| numbers.contains_key(head.branch())).count();
+                numbers.insert(image.branch(), (!others.is_empty()).then_some(earlier + 1));
+            }
+        }
+        let image = |image: &Image| {
+            let is_head = history.head(image).is_some_and(|head| head.id == image.id);
+            let branch = |number| BranchView { number, is_closed: history.is_closed(image), is_head };
+            let view = ImageView::of(image, losses.and_then(|losses| losses.get(&image.file)));
+            let problem =
+                if losses.is_some() { view.problem.clone() } else { known.get(&*image.file).cloned() };
+            ImageView { problem, branch: numbers[image.branch()].map(branch), ..view }
         };
+        let dir = directory.path().display().to_string();
+        let mut notes = Vec::from_iter(namesakes(&all).into_values());
+        let contested = Vec::from_iter(history.contested().into_iter().map(|head| &*head.file));
+        if !contested.is_empty() {
+            notes.push(format!(
+                "THE BACKUPS HAVE FORKED: {} do not go on from each other; `blkrepl backup choose {} FILE` says which \
+                 is right",
+                listed(&contested),
+                quoted(&dir)
+            ));
+        }
+        notes.extend(directory.is_rebuilt().then(|| REBUILT.into()));
+        let unproven = all.iter().flat_map(|backup| backup.0).filter(|image| image.lacks_hash);
+        notes.extend(
+            unproven
+                .map(|image| format!("{} has lost its hash, so damage in it may go unnoticed", image.file)),
+        );
         let strangers = directory
             .strangers()
             .into_iter()
@@ -154,13 +216,14 @@ impl DirectoryView {
             time: backup.time(),
             pinned: backup.0[0].pinned,
             every_s: backup.0[0].every_s,
+            owner: backup.0[0].owner.as_ref().map(ToString::to_string),
             volumes: backup.0.iter().map(image).collect(),
         });
         Self {
-            directory: directory.path().display().to_string(),
+            directory: dir,
             backups: backups.collect(),
             damaged_files: Vec::new(),
-            notes: namesakes(&all).into_values().chain(strangers).collect(),
+            notes: notes.into_iter().chain(strangers).collect(),
         }
     }
 
@@ -176,29 +239,33 @@ impl DirectoryView {
         let now = when::now();
         let mut rows = Vec::new();
         let mut problems = String::new();
-        for BackupView { time, volumes, pinned, .. } in &self.backups {
+        for BackupView { time, volumes, pinned, owner, .. } in &self.backups {
             for image in volumes {
                 let shown = when::shown(*time);
                 let volume = &image.volume;
                 problems.extend(
                     image.problem.iter().map(|why| format!("{volume} of {shown} is damaged: {why}\n")),
                 );
+                let mut kind = String::from(if image.base.is_some() { "increment" } else { "full" });
+                if let Some(BranchView { number, is_closed, .. }) = image.branch {
+                    kind += &format!(", {}branch {number}", if is_closed { "closed " } else { "" });
+                }
+                if *pinned || image.branch.as_ref().is_some_and(|branch| branch.is_head && branch.is_closed) {
+                    kind += ", pinned";
+                }
                 rows.push(vec![
                     shown,
                     span(now.saturating_sub(*time)),
                     volume.clone(),
                     bytes(image.size),
-                    [
-                        if image.base.is_some() { "increment" } else { "full" },
-                        if *pinned { ", pinned" } else { "" },
-                    ]
-                    .concat(),
+                    kind,
                     bytes(image.file_bytes),
+                    owner.clone().unwrap_or_else(|| "-".into()),
                     image.file.clone(),
                 ]);
             }
         }
         problems.extend(self.damaged_files.iter().chain(&self.notes).map(|line| format!("{line}\n")));
-        table(&["TIME", "AGE", "VOLUME", "SIZE", "KIND", "STORED", "FILE"], &rows) + &problems
+        table(&["TIME", "AGE", "VOLUME", "SIZE", "KIND", "STORED", "OWNER", "FILE"], &rows) + &problems
     }
 }

@@ -32,8 +32,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use super::reports::OwnReplicas;
 use payload::{
     Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
-    Remains, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish,
-    VerifyRecord,
+    Remains, Renewal, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored,
+    TurnWish, VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -537,6 +537,13 @@ calls! {
     /// Fail unless you have the target of a backup plan, and the programs to write to it.
     FindTarget { plan: String } -> () {
         call: [NodeCall::FindTarget(plan)],
+        answer: |()| [NodeAnswer::Ok],
+        refusal: Plain,
+    }
+
+    /// Take a step of giving a volume without copies blank replicas. `discards`: also if your replica still has files.
+    Renew { volume: VolumeId, discards: bool, step: Renewal } -> () {
+        call: [NodeCall::Renew { volume, discards, step }],
         answer: |()| [NodeAnswer::Ok],
         refusal: Plain,
     }

@@ -246,6 +246,17 @@ pub enum JobState {
     Ended(blkrepl_api::request::JobEnd),
 }
 
+/// What a node does for a volume that has lost all its copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Renewal {
+    /// It says whether its replica may be made blank.
+    Check,
+    /// It makes its replica blank, and becomes the primary by force.
+    Lead,
+    /// It makes its replica blank, for a resync from that primary.
+    Follow,
+}
+
 /// The client hosts that are connected to a volume's primary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReadingHosts {

@@ -86,6 +86,8 @@ fn the_call_about_resyncs_keeps_its_lines() {
 fn calls_about_backups_keep_their_lines() {
     let sent = r#"{"BackupJob":{"plan":"db","starts":true}}"#;
     check(BackupJob { plan: "db".into(), starts: true }, sent, r#"{"Job":{"Ended":{"failed":"full"}}}"#);
+    let renew = Renew { volume: VolumeId(7), discards: false, step: Renewal::Lead };
+    check(renew, r#"{"Renew":{"volume":7,"discards":false,"step":"Lead"}}"#, r#""Ok""#);
     check(FindTarget { plan: "db".into() }, r#"{"FindTarget":"db"}"#, r#""Ok""#);
 }
 

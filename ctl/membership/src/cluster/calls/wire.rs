@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use super::payload::{
     Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, ReadingHosts,
-    Remains, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish,
-    VerifyRecord,
+    Remains, Renewal, ResizeStep, SendersByHost, SharedHosts, SnapshotStep, SpaceReport, SpaceStep, Stored,
+    TurnWish, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -133,6 +133,11 @@ pub enum NodeCall {
         starts: bool,
     },
     FindTarget(String),
+    Renew {
+        volume: VolumeId,
+        discards: bool,
+        step: Renewal,
+    },
 }
 
 impl NodeCall {

@@ -1,6 +1,7 @@
 //! `backup plan` and `backup require`. The module `backups` carries the plans out.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use blkrepl_api::health::listed;
 use blkrepl_api::plans::{PlanSpec, PlanView};
 use blkrepl_api::{Done, Refusal, RefusalKind, request};
+use blkrepl_cluster::mirrors::OutlinedSite;
 use blkrepl_cluster::plans::{BackupPlan, PlanOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_disks::backup_target::{self, IfTaken};
@@ -16,12 +18,15 @@ use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::calls::payload::JobState;
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::lookup::{check_level, find_group};
+use blkrepl_membership::events::wall_seconds;
 
 use crate::operations::Operations;
 use crate::operations::snapshot::freeze::service_of;
 
 /// How long a share may take to answer.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the far site of a mirror may take to tell the marks of its plans.
+const OUTLINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) -> Result<Done, Refusal> {
     let cluster = &ops.cluster;
@@ -38,19 +43,32 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     }
     let volumes = volumes.iter().map(|volume| volume.id).collect();
     let to = settings.to.clone();
-    let plan = BackupPlan { service, volumes, labels, settings, mark: String::new(), trouble: None };
+    let former = state.plans.by_name.get(name).filter(|old| old.settings.keep == settings.keep);
+    let is_confirmed = request.confirmed && state.level >= Level::BRANCHES;
+    let consent = if is_confirmed { Some(wall_seconds()) } else { former.and_then(|old| old.consent) };
+    let plan = BackupPlan { service, volumes, labels, settings, consent, ..BackupPlan::default() };
     let op = |mark| ClusterOp::Plan(PlanOp::Set(name.clone(), Box::new(BackupPlan { mark, ..plan.clone() })));
-    cluster.judge(op(String::new()))?;
+    let replaced =
+        request.former.as_ref().filter(|former| *former != name && state.plans.by_name.contains_key(*former));
+    let removal = replaced.map(|former| ClusterOp::Plan(PlanOp::Remove(former.clone())));
+    blkrepl_cluster::judge(
+        &state,
+        ops.config.id,
+        Vec::from_iter(removal.iter().cloned().chain([op(String::new())])),
+    )?;
+    let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
-    let mark = match state.plans.by_name.get(name).filter(|old| old.settings.to == to && !request.replaced) {
+    let mark = match old.filter(|old| old.settings.to == to && !request.replaced) {
         Some(old) => old.mark.clone(),
         None => {
-            let owner = state.cluster.map_or(0, |id| id.0);
-            let if_taken = if_taken(&state, &plan, request.replaced);
-            at_target(&to, move |dir| backup_target::claim(dir, owner, if_taken)).await?
+            let mark = claim(cluster, &plan, request.replaced).await?;
+            check_alone(&state, name, &plan, &mark).await?;
+            mark
         }
     };
-    cluster.submit(op(mark)).await?;
+    for step in removal.into_iter().chain([op(mark)]) {
+        cluster.submit(step).await?;
+    }
     let mut text = format!(
         "the cluster backs up {} to {to} every {}, and keeps {}\n{}",
         spec.subject(),
@@ -58,6 +76,18 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
         spec.kept(),
         spec.upkeep()
     );
+    let left = old
+        .filter(|old| plan.labels.is_empty() && old.settings.to == to)
+        .into_iter()
+        .flat_map(|old| &old.volumes);
+    let left =
+        left.filter(|id| !plan.volumes.contains(id)).filter_map(|id| Some(&state.volumes.get(id)?.name));
+    if let left @ [_, ..] = &Vec::from_iter(left)[..] {
+        text += &format!(
+            "\nno rule removes the backups that have {}; `blkrepl backup delete` does",
+            listed(left)
+        );
+    }
     let view = PlanView::of(&state, name, &plan);
     if view.groups.is_empty() {
         text += "\nno volume has that label yet";
@@ -67,16 +97,50 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     Ok(Done::of_cluster(text + &reach(cluster, &state, name).await))
 }
 
-fn if_taken(state: &ClusterState, plan: &BackupPlan, is_replaced: bool) -> IfTaken {
-    let mut mirrors =
-        state.planned_groups(plan).into_values().flatten().filter_map(|it| state.mirror_of(it.id));
-    if mirrors.any(|(_, mirror)| !mirror.far.nodes.is_empty()) {
-        IfTaken::Share
-    } else if is_replaced {
-        IfTaken::TakeOver
-    } else {
-        IfTaken::StayOut
+/// The mark for a new plan. It is that of another cluster only if that cluster is the far site of its volumes.
+async fn claim(cluster: &Cluster, plan: &BackupPlan, is_replaced: bool) -> Result<String, Refusal> {
+    let owner = cluster.state().cluster.map_or(0, |id| id.0);
+    let to = &plan.settings.to;
+    let mut is_shared = false;
+    if let Some(mark) = at_target(to, move |dir| Ok(backup_target::foreign_mark(dir, owner))).await? {
+        // The far site tells of a plan that it has just got in its next round.
+        let mut states = cluster.control.cluster_state();
+        let is_told = states.wait_for(|state| is_of_far_site(state, plan, &mark) != Some(false));
+        let _unconfirmed = tokio::time::timeout(OUTLINE_TIMEOUT, is_told).await.map(drop);
+        is_shared = is_of_far_site(&cluster.state(), plan, &mark) == Some(true);
     }
+    let if_taken = match (is_shared, is_replaced) {
+        (true, _) => IfTaken::Share,
+        (false, true) => IfTaken::TakeOver,
+        (false, false) => IfTaken::StayOut,
+    };
+    at_target(to, move |dir| backup_target::claim(dir, owner, if_taken)).await
+}
+
+/// Whether a `mark` is the far site's; `None` if the plan has no mirrored volume. A site of an earlier release cannot
+/// tell, and is believed.
+fn is_of_far_site(state: &ClusterState, plan: &BackupPlan, mark: &str) -> Option<bool> {
+    let mirrors = state.planned_groups(plan).into_values().flatten().filter_map(|it| state.mirror_of(it.id));
+    let has_it =
+        |site: &OutlinedSite| site.marks.contains(mark) || backup_target::is_of(mark, site.cluster.0);
+    let paired = mirrors.filter(|(_, mirror)| !mirror.far.nodes.is_empty());
+    paired.map(|(_, it)| it.roster.far.as_ref().is_some_and(|far| far.site.as_ref().is_none_or(has_it))).max()
+}
+
+/// Fails if another plan has the same directory under another path.
+async fn check_alone(state: &ClusterState, name: &str, plan: &BackupPlan, mark: &str) -> Result<(), Refusal> {
+    let identity = |dir: &Path| Ok(std::fs::metadata(dir).ok().map(|it| (it.dev(), it.ino())));
+    let to = &plan.settings.to;
+    for (other, its) in state.plans.by_name.iter().filter(|(other, its)| *other != name && its.mark == mark) {
+        let its = &its.settings.to;
+        if at_target(its, identity).await? == at_target(to, identity).await? {
+            return Err(RefusalKind::Exists.with(format!(
+                "{to} is {its}, to which plan {other} backs up, and a directory has only one plan; choose another \
+                 directory"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Lines that say which nodes can work on a plan.

@@ -1,11 +1,11 @@
 //! Records a volume's backups in the cluster state, and forgets them.
 
-use blkrepl_api::backups::{BackupStatus, place_of};
-use blkrepl_api::request::{BackupForget, BackupFound, BackupRecord};
+use blkrepl_api::backups::{AncestryView, BackupStatus, place_of};
+use blkrepl_api::request::{BackupAncestry, BackupDid, BackupForget, BackupFound, BackupRecord};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::plans::PlanOp;
 use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
-use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::VolumeId;
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
@@ -47,13 +47,38 @@ pub(crate) async fn found(cluster: &Cluster, request: &BackupFound) -> Result<Do
     check_level(&cluster.state(), Level::PLANS, "record what a directory holds")?;
     let mut holdings = Vec::new();
     for (id, holding) in &request.holdings {
-        let id = u128::from_str_radix(id, 16)
-            .map_err(|_| Refusal::invalid(format!("'{id}' is no id of a volume")))?;
-        holdings.push((VolumeId(id), holding.clone()));
+        let mut holding = holding.clone();
+        holding.fit_to(cluster.state().level);
+        holdings.push((parse_id(id)?, holding));
     }
     let place = place_of(&request.place);
     cluster.submit(ClusterOp::Backup(BackupOp::Found { place: place.clone(), holdings })).await?;
     Ok(Done::of_cluster(format!("what {place} holds is on record")))
+}
+
+fn parse_id(id: &str) -> Result<VolumeId, Refusal> {
+    u128::from_str_radix(id, 16)
+        .map(VolumeId)
+        .map_err(|_| Refusal::invalid(format!("'{id}' is no id of a volume")))
+}
+
+pub(crate) fn ancestry(state: &ClusterState, request: &BackupAncestry) -> Result<Vec<AncestryView>, Refusal> {
+    let view = |id: &String| {
+        let volume = state.volumes.get(&parse_id(id)?);
+        let volume = volume.ok_or_else(|| RefusalKind::NotFound.with(format!("volume {id} was deleted")))?;
+        Ok(AncestryView::of(state, volume, &request.directory))
+    };
+    request.ids.iter().map(view).collect()
+}
+
+pub(crate) async fn did(cluster: &Cluster, request: &BackupDid) -> Result<Done, Refusal> {
+    check_level(&cluster.state(), Level::BRANCHES, "record the history of backups")?;
+    let deed = |id: &String| Ok((parse_id(id)?, request.deed.clone(), request.had.clone()));
+    let deeds = request.ids.iter().map(deed).collect::<Result<_, Refusal>>()?;
+    cluster.submit(ClusterOp::Backup(BackupOp::Did { directory: request.directory.clone(), deeds })).await?;
+    // The command's next request relies on it.
+    cluster.catch_up().await?;
+    Ok(Done::of_cluster("that is on record".into()))
 }
 
 pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<Done, Refusal> {

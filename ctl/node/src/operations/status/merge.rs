@@ -23,7 +23,7 @@ use blkrepl_cluster::security::Security;
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::LocatedReplica;
-use blkrepl_membership::cluster::reports::OwnReplicas;
+use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
 
 use super::mirrors;
 
@@ -200,6 +200,7 @@ impl Gathered<'_> {
             snapshots,
             schedule,
             backup: BackupStatus::of(self.state, v, self.now),
+            lost_protection: self.state.protection.lost.get(&v.id).cloned().unwrap_or_default(),
             labels: v.labels.clone(),
             fill: v.fill.clone(),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
@@ -287,6 +288,7 @@ impl Gathered<'_> {
             place: self.place(v, node),
             checksums: own_status.and_then(|s| Some(ChecksumView::of(s.checksums.as_ref()?, self.now))),
             write_trouble: own_status.and_then(|s| s.write_trouble.clone()),
+            is_blank: own_status.is_some_and(|s| s.is_blank),
             traffic: own.and_then(|o| o.traffic),
             failure,
         }
@@ -320,6 +322,12 @@ impl Gathered<'_> {
             return Some(format!(
                 "{name} is primary but does not serve yet: it reconciles, moves, or has no lease"
             ));
+        }
+        if v.replicas
+            .iter()
+            .all(|it| self.answers.get(&it.node).and_then(|a| a.of(v.id)).is_some_and(OwnReplica::is_blank))
+        {
+            return Some("the files of all its replicas are gone".into());
         }
         if let Some(why) = self.answers.values().find_map(|a| a.why_blocked(v.id)) {
             return Some(format!("no replica can take over: {why}"));

@@ -16,6 +16,7 @@ pub(crate) mod readers;
 pub(crate) mod release;
 pub(crate) mod removal;
 pub(crate) mod rename;
+pub(crate) mod renew;
 pub(crate) mod replicas;
 pub(crate) mod reservation;
 pub(crate) mod resize;

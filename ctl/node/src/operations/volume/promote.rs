@@ -136,7 +136,7 @@ async fn loss(ops: &Arc<Operations>, record: &VolumeRecord) -> String {
     }
 }
 
-async fn force_promote(
+pub(super) async fn force_promote(
     ops: &Arc<Operations>,
     record: &VolumeRecord,
     discard_inconsistent: bool,

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::backups::Guard;
 use blkrepl_api::events::EventKind;
+use blkrepl_api::health::listed;
 use blkrepl_api::jobs::copies_text;
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
@@ -464,11 +466,14 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     }
     let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
     let with_points = removal::with_points(&ops.cluster, record).await;
+    let guards =
+        Vec::from_iter(state.guards(record).into_iter().filter(|it| it.0 != Guard::Grants).map(|it| it.1));
+    let ends = if guards.is_empty() { String::new() } else { format!("; it leaves {}", listed(&guards)) };
     if is_dry {
         let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
         let text = removal::describe(&ops.cluster, record).await;
         let readers = removal::readers(&ops.cluster, record).await;
-        let text = format!("{text} would be deleted on {}{with_points}{readers}", on.join(", "));
+        let text = format!("{text} would be deleted on {}{with_points}{ends}{readers}", on.join(", "));
         return Ok(dry_run(&ops.cluster, record, text));
     }
     if !lost {
@@ -484,7 +489,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
     ops.cluster.submit(op).await?;
     let mut text = format!(
-        "volume {name} is deleted{with_points}{}{unopened}",
+        "volume {name} is deleted{with_points}{}{unopened}{ends}",
         removal::wait_gone(&ops.cluster, record.id, &nodes).await
     );
     if !later.is_empty() {

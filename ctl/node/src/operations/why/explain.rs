@@ -191,6 +191,9 @@ impl Case {
                 reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
             }
             PromoteWord::Works => reason += &format!("; `blkrepl promote {name}` there loses nothing"),
+            PromoteWord::NeedsForce if self.own(volume, node).is_some_and(OwnReplica::is_blank) => {
+                reason += "; its files are new, and hold nothing";
+            }
             // Do not suggest `--force` while the volume is served, or is about to be.
             PromoteWord::NeedsForce if self.scene.forecast().server(volume.id).is_none() => {
                 reason += &format!("; `blkrepl promote {name} --force` there gives up what it lacks");
@@ -269,6 +272,9 @@ impl Case {
         };
         let hands_over = self.primary_status(volume).is_some_and(|primary| primary.serving)
             && self.seen(volume, node).is_some_and(|seen| seen.state == ReplicaState::InSync);
+        let has_failed = self.own(volume, node).is_some_and(|own| {
+            own.failure.is_some() || own.status.as_ref().is_some_and(|status| status.failure.is_some())
+        });
         match Way::of(&self.scene.state, volume, run) {
             Way::Already => PromoteWord::Nothing,
             Way::NoReplica => PromoteWord::Refused,
@@ -277,6 +283,8 @@ impl Case {
             Way::Move(_) if hands_over => PromoteWord::Works,
             Way::Move(_) => PromoteWord::Refused,
             Way::Restarted if said.as_ref().is_some_and(is_eligible) => PromoteWord::Works,
+            // The reason of the failure says whether its files can be tried.
+            Way::Restarted | Way::Force if has_failed => PromoteWord::Refused,
             Way::Restarted | Way::Force => PromoteWord::NeedsForce,
         }
     }

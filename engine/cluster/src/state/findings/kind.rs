@@ -142,10 +142,14 @@ finding_kinds! {
     MirrorBehind = "mirror_behind", Warn, Mirror, Fact, MIRRORS, "mirror behind";
     MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, MIRRORS, "mirror incomplete";
     MirrorServices = "mirror_services", Warn, Mirror, Risk, MIRROR_CARE, "services do not match";
+    BackupsForked = "backups_forked", Warn, Volume, Fact, BRANCHES, "backups forked";
     BackupDamaged = "backup_damaged", Warn, Volume, Fact, PLANS, "backup damaged";
     BackupFailed = "backup_failed", Warn, Volume, Fact, SNAPSHOTS, "backup failed";
     BackupOverdue = "backup_overdue", Warn, Volume, Fact, SNAPSHOTS, "backup overdue";
     BackupMissing = "backup_missing", Warn, Volume, Fact, PLANS, "no backup yet";
+    BackupRuleChanged = "backup_rule_changed", Warn, Volume, Fact, BRANCHES, "backups about to be removed";
+    BackupRoomLow = "backup_room_low", Warn, Volume, Risk, BRANCHES, "no room for a full backup";
+    ProtectionLost = "protection_lost", Warn, Volume, Risk, BRANCHES, "protection lost";
     HalfProtected = "half_protected", Warn, Service, Risk, PLANS, "half protected";
     Unprotected = "unprotected", Warn, Volume, Risk, PLANS, "unprotected";
     ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, SNAPSHOTS, "snapshot overdue";

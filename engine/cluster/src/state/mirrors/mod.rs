@@ -30,7 +30,10 @@ pub use self::record::{
     CommonPoint, Contact, Cursor, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Pass, Position,
     RecoveryPoint, Role, Start, Voucher,
 };
-pub use self::roster::{Keyed, OFFER_LABEL, Outline, OutlinedService, OutlinedVolume, Roster, VolumeKey};
+pub use self::roster::{
+    Keyed, OFFER_LABEL, Outline, OutlinedGuards, OutlinedService, OutlinedSite, OutlinedVolume, Roster,
+    VolumeKey,
+};
 use super::ClusterState;
 use crate::level::Level;
 use crate::refused::Refused;

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::record::Mirror;
-use super::roster::{OUTLINED_MAX, Outline, OutlinedService, OutlinedVolume};
+use super::roster::{OUTLINED_MAX, Outline, OutlinedGuards, OutlinedService, OutlinedSite, OutlinedVolume};
+use crate::level::Level;
 use crate::state::ClusterState;
+use crate::state::protection::Guard;
 use crate::state::services::every_node::base_name;
 use crate::state::services::record::Service;
 
@@ -23,11 +25,18 @@ impl ClusterState {
         let volume = |(key, id)| {
             let volume = self.volumes.get(&id)?;
             let is_unfinished = roster.unfinished.contains(&id);
+            let guards = self.guards(volume);
             Some(OutlinedVolume {
                 key,
                 name: volume.name.clone(),
                 size: volume.geometry.size(),
                 is_unfinished,
+                guards: OutlinedGuards {
+                    has_backups: guards.contains_key(&Guard::Backups),
+                    has_schedule: guards.contains_key(&Guard::Schedule),
+                    has_grants: guards.contains_key(&Guard::Grants),
+                    backups: self.ancestry.get(&id).map(|it| it.latest(volume.lineage)).unwrap_or_default(),
+                },
             })
         };
         let is_told = |(name, _): &(&String, &Service)| {
@@ -50,11 +59,21 @@ impl ClusterState {
             has_node: self.services.hosts.iter().any(|node| self.is_meant_for(service, *node)),
             has_served: roster.served.contains(name),
         };
-        Outline {
+        let volumes = || mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
+        let plans = self.plans.by_name.values();
+        let plans = plans.filter(|plan| volumes().any(|volume| self.planned_place(plan, volume).is_some()));
+        let marks = plans.map(|plan| plan.mark.clone()).take(OUTLINED_MAX).collect();
+        let outline = Outline {
+            site: self.cluster.map(|cluster| OutlinedSite {
+                cluster,
+                marks,
+                takeover_era: mirror.takeover_era,
+            }),
             volumes: mirror.carried().into_iter().filter_map(volume).collect(),
             is_changing: !roster.next.is_empty(),
             service: roster.service.clone(),
             services: self.services.described().filter(is_told).take(OUTLINED_MAX).map(service).collect(),
-        }
+        };
+        if self.level < Level::BRANCHES { outline.without_protection() } else { outline }
     }
 }

@@ -49,6 +49,9 @@ pub struct Mirror {
     /// What lets the volumes change, and the services of both sites.
     #[serde(default, skip_serializing_if = "Roster::is_empty")]
     pub roster: Roster,
+    /// The era of the last takeover at this site, which may have lost writes; `None` below feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takeover_era: Option<u64>,
 }
 
 /// What a site does with the volumes of a mirror.
@@ -262,6 +265,7 @@ impl Mirror {
             contact: Default::default(),
             comparison: Default::default(),
             roster: Roster::default(),
+            takeover_era: None,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blkrepl_core::types::VolumeId;
+use blkrepl_core::types::{ClusterId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::state::NAME_LEN_MAX;
@@ -55,6 +55,40 @@ pub struct Outline {
     pub service: Option<String>,
     /// The services that have to do with the mirror.
     pub services: Vec<OutlinedService>,
+    /// The site itself; `None` if either site is below feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<OutlinedSite>,
+}
+
+/// What the other site needs to know in order to share a directory of backups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutlinedSite {
+    /// The id of its cluster.
+    pub cluster: ClusterId,
+    /// The marks of the plans that cover the mirror's volumes. A mark may be that of a cluster which is gone.
+    pub marks: BTreeSet<String>,
+    /// The era of its last takeover.
+    pub takeover_era: Option<u64>,
+}
+
+/// What protects a volume at one site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutlinedGuards {
+    /// A plan or a timer backs it up.
+    pub has_backups: bool,
+    /// It has a snapshot schedule.
+    pub has_schedule: bool,
+    /// It has grants.
+    pub has_grants: bool,
+    /// The last backups that its content goes on from.
+    pub backups: Vec<blkrepl_snapshots::PointId>,
+}
+
+impl OutlinedGuards {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A volume in an [`Outline`].
@@ -68,6 +102,9 @@ pub struct OutlinedVolume {
     pub size: u64,
     /// A command is overwriting it.
     pub is_unfinished: bool,
+    /// What protects it; nothing if either site is below feature level 13.
+    #[serde(default, skip_serializing_if = "OutlinedGuards::is_empty")]
+    pub guards: OutlinedGuards,
 }
 
 /// A service in an [`Outline`].
@@ -114,6 +151,14 @@ pub(super) fn is_list<T: Ord>(items: impl ExactSizeIterator<Item = T>) -> bool {
 }
 
 impl Outline {
+    /// The outline without the parts that a cluster state cannot have below feature level 13.
+    #[must_use]
+    pub fn without_protection(mut self) -> Self {
+        self.site = None;
+        self.volumes.iter_mut().for_each(|volume| volume.guards = OutlinedGuards::default());
+        self
+    }
+
     /// The keys of its volumes.
     #[must_use]
     pub fn keys(&self) -> Vec<VolumeKey> {
@@ -136,6 +181,7 @@ impl Outline {
         !self.volumes.is_empty()
             && is_list(self.keys().iter())
             && self.volumes.iter().map(|volume| &volume.name).chain(&self.service).all(is_name)
+            && self.site.iter().all(|site| site.marks.len() <= OUTLINED_MAX && site.marks.iter().all(is_name))
             && self.services.len() <= OUTLINED_MAX
             && self.services.iter().all(|one| is_name(&one.name) && one.volumes.len() <= 2 * MIRRORED_MAX)
     }

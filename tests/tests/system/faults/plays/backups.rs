@@ -57,6 +57,7 @@ pub(crate) fn back_up(operator: &mut Operator<'_>) -> Result<()> {
     if ids[0] != made["id"] {
         operator.remove(Near, &format!("backup delete {dir} {}", ids[0]))?;
     }
+    operator.must(Near, &format!("backup choose {dir} {}", text(&made["id"])))?;
     operator.must(Near, &format!("backup check {dir}"))?;
     operator.remove(Near, "backup forget wal")
 }

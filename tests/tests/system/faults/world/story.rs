@@ -22,6 +22,8 @@ pub(crate) enum Counted {
     Faults,
     /// Advice of `health` that was followed, by the kinds of the findings.
     Advice,
+    /// Advice that was tried, by the kinds of the findings and the commands.
+    Tried,
 }
 
 impl Story {

@@ -1,9 +1,10 @@
 //! Chooses the backup, its volumes, and the names that they get.
 
 use anyhow::{Result, ensure};
+use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_backup::{Backup, Image};
+use blkrepl_backup::{Backup, History, Image, are_kin};
 use blkrepl_host::console;
 use blkrepl_transfer::member_id;
 
@@ -15,10 +16,11 @@ impl RestoreArgs {
     pub(super) fn choose<'m>(
         &self,
         invocation: &Invocation,
+        history: &History<'m>,
         all: &[Backup<'m>],
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
-        let mut backup = self.backup(all, &volumes)?;
+        let mut backup = self.backup(history, all, &volumes)?;
         let names = self.names.as_ref().unwrap_or(&volumes);
         let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
         if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
@@ -95,9 +97,7 @@ impl RestoreArgs {
     fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
         let allowed = all.iter().rfind(|backup| self.allows(backup));
         let newest = allowed.or(all.first())?.0;
-        let is_kin = |image: &Image| {
-            newest.iter().any(|own| own.volume == image.volume || own.volume_id == image.volume_id)
-        };
+        let is_kin = |image: &Image| newest.iter().any(|own| are_kin(own, image));
         all.iter()
             .all(|backup| backup.0.iter().any(is_kin))
             .then(|| newest.iter().map(|image| image.volume.clone()).collect())
@@ -124,36 +124,55 @@ impl RestoreArgs {
     }
 
     /// The newest backup of all `volumes` that `--at` allows.
-    fn backup<'m>(&self, all: &[Backup<'m>], volumes: &[String]) -> Result<Backup<'m>, Refusal> {
+    fn backup<'m>(
+        &self,
+        history: &History<'m>,
+        all: &[Backup<'m>],
+        volumes: &[String],
+    ) -> Result<Backup<'m>, Refusal> {
         let mut backups = all.to_vec();
         backups.retain(|backup| backup.covers(volumes));
         let dir = self.from.display();
-        let volumes = volumes.join(",");
+        let names = volumes.join(",");
         let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
             return Err(RefusalKind::NotFound.with(format!(
-                "no backup in {dir} has {volumes} at one instant; restore each by itself with --volume"
+                "no backup in {dir} has {names} at one instant; restore each by itself with --volume"
             )));
         };
-        let Some(Until(until)) = self.at else { return Ok(with_data(&backups, *newest)) };
-        let allowed = backups.iter().copied().filter(|backup| self.allows(backup));
-        allowed.max_by_key(|backup| backup.time()).ok_or_else(|| {
+        let until = self.at.map(|Until(until)| until);
+        if until.is_none()
+            && let Some(filled) = with_data(&backups, *newest)
+        {
+            return Ok(filled);
+        }
+        let allowed = Vec::from_iter(backups.iter().copied().filter(|backup| self.allows(backup)));
+        let chosen = history.choose(&allowed, volumes, until).map_err(|candidates| {
+            let age = |it: &Backup<'_>| span(when::now().saturating_sub(it.time()));
+            let flag = |it: &Backup<'_>| format!("--at {} ({} ago)", it.0[0].file, age(it));
+            Refusal::invalid(format!(
+                "the backups of {names} in {dir} have forked, because a machine has gone back in time or two sites \
+                 have made them. The newest is not always the best; choose {}",
+                Vec::from_iter(candidates.iter().map(flag)).join(" or ")
+            ))
+        })?;
+        chosen.ok_or_else(|| {
             RefusalKind::NotFound.with(format!(
-                "{dir} has no backup of {volumes} {} {}; the oldest is of {}",
+                "{dir} has no backup of {names} {} {}; the oldest is of {}",
                 if self.exactly { "at" } else { "up to" },
-                when::shown(until),
+                when::shown(until.unwrap_or_default()),
                 when::shown(oldest.time())
             ))
         })
     }
 }
 
-/// The `newest` backup, unless that is of empty volumes which have only taken the names of others.
-fn with_data<'m>(backups: &[Backup<'m>], newest: Backup<'m>) -> Backup<'m> {
+/// The last backup with data, if the `newest` one is of empty volumes which have only taken the names of others.
+fn with_data<'m>(backups: &[Backup<'m>], newest: Backup<'m>) -> Option<Backup<'m>> {
     let filled = backups.iter().copied().rfind(|backup| !backup.0.iter().all(Image::is_blank));
     let is_other =
         |backup: &Backup<'_>| backup.0.iter().all(|image| image.volume_id != newest.0[0].volume_id);
     let told = |_: &Backup<'_>| {
         console::err("the newer backups are of another volume that was empty; --at chooses those")
     };
-    filled.filter(is_other).inspect(told).unwrap_or(newest)
+    filled.filter(is_other).inspect(told)
 }

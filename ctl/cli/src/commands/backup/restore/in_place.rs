@@ -5,12 +5,14 @@
 //! the mirror and the next backup pay only for those.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::mirror_of;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::protection::BEFORE_RESTORE;
+use blkrepl_api::recovery::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, when};
@@ -20,11 +22,21 @@ use blkrepl_cluster::{Level, Refused, User};
 use blkrepl_host::console;
 use blkrepl_host::random::random_id;
 use blkrepl_transfer::{
-    Comparer, Run, VolumeWriter, go_on, is_blank, outwait_writer, points_of, retold, wait_unused,
+    Comparer, GrowingClaim, Run, VolumeWriter, go_on, is_blank, outwait_writer, points_of, retold,
+    wait_unused,
 };
 
 use super::super::points::patiently;
 use super::{Part, Restore, advised, counter};
+
+/// How long the nodes may take to replace the files of a volume's replicas.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// False if the volume has no content to keep: it has lost all its copies, or has got blank ones since.
+fn keeps_content(status: &StatusView, volume: &VolumeView) -> bool {
+    !is_lost(status, volume)
+        && volume.fill.as_ref().is_none_or(|fill| fill.is_finished || fill.before.is_some())
+}
 
 impl Restore<'_> {
     /// Returns the lines to print, and the services that are starting.
@@ -35,8 +47,13 @@ impl Restore<'_> {
         let volumes = parts.iter_mut().map(|part| self.find(part, &status)).collect::<Result<Vec<_>>>()?;
         let names = Vec::from_iter(parts.iter().map(|part| part.name.clone()));
         let enabled = self.enabled_services(&status, &names)?;
-        let mut plan =
-            vec![format!("this overwrites {}, and keeps the present content as a snapshot", names.join(","))];
+        let kept = Vec::from_iter(volumes.iter().filter(|it| keeps_content(&status, it)).map(|it| &*it.name));
+        let mut plan = Vec::from_iter((!kept.is_empty()).then(|| {
+            format!("this overwrites {}, and keeps the present content as a snapshot", kept.join(","))
+        }));
+        for (part, volume) in parts.iter().zip(&volumes).filter(|(_, volume)| is_lost(&status, volume)) {
+            plan.push(self.renew(part, volume, true)?);
+        }
         plan.extend(self.check_users(&status, &volumes, &enabled)?);
         if self.args.confirm.is_dry_run() {
             return Ok((plan, Vec::new()));
@@ -45,7 +62,7 @@ impl Restore<'_> {
         go_on(self.interrupt)?;
         console::err(format_args!("restoring {}", self.which()));
         let mut starting = enabled.clone();
-        let differences = self.prepare(parts, &volumes, &mut starting).map_err(|error| {
+        let differences = self.prepare(parts, &status, &volumes, &mut starting).map_err(|error| {
             let is_undone = self.undo(parts, &volumes).is_ok_and(|is_undone| is_undone);
             self.enable(&enabled).unwrap_or_else(console::err);
             if is_undone {
@@ -68,7 +85,10 @@ impl Restore<'_> {
     fn find<'s>(&self, part: &mut Part<'_>, status: &'s StatusView) -> Result<&'s VolumeView> {
         let image = part.image;
         let is_named = self.args.names.is_some();
+        let is_asked_for = |name: &String| self.args.volume.as_ref().is_none_or(|names| names.contains(name));
         let same = status.volumes.iter().find(|volume| volume.id == image.volume_id && !is_named);
+        // The volume has been renamed, and --volume names the one that has its name now.
+        let same = same.filter(|same| is_asked_for(&same.name) || status.volume(&part.name).is_none());
         let missing =
             format!("no volume is named '{}'; without --in-place, the command creates it", part.name);
         let volume = same.or(status.volume(&part.name)).ok_or(RefusalKind::NotFound.with(missing))?;
@@ -80,7 +100,7 @@ impl Restore<'_> {
         }
         let fill = volume.fill.as_ref();
         if let Some(refusal) = volume.unfinished()
-            && fill.is_some_and(|fill| fill.before.is_none())
+            && fill.is_some_and(|fill| fill.before.is_none() && (same.is_none() || fill.job.is_some()))
         {
             return Err(refusal.into());
         }
@@ -95,6 +115,7 @@ impl Restore<'_> {
         let is_meant = same.is_some()
             || is_named
             || is_heir
+            || is_lost(status, volume)
             || is_blank(self.invocation, name, volume.size, self.interrupt)?;
         ensure!(is_meant, Refusal::invalid(other));
         let small =
@@ -132,9 +153,23 @@ impl Restore<'_> {
                 served.extend(&service.volumes);
             }
         }
-        for volume in
-            volumes.iter().filter(|volume| volume.unfinished().is_some() || !served.contains(&&volume.name))
+        let others =
+            self.backup.0.iter().filter(|image| self.args.names.is_none() && !is_restored(&image.volume));
+        let is_left = |it: &&VolumeView| {
+            !is_restored(&it.name) && status.services.iter().all(|user| !user.volumes.contains(&it.name))
+        };
+        for left in others
+            .filter_map(|image| status.volumes.iter().find(|it| it.id == image.volume_id))
+            .filter(is_left)
         {
+            console::err(format_args!(
+                "volume {} is in that backup too, but stays as it is and may not fit the rest",
+                left.name
+            ));
+        }
+        let may_be_used =
+            |volume: &&&VolumeView| volume.unfinished().is_some() || !served.contains(&&volume.name);
+        for volume in volumes.iter().filter(may_be_used).filter(|volume| !is_lost(status, volume)) {
             wait_unused(self.invocation, &volume.name, self.interrupt).map_err(|error| {
                 match volume.attached.clone() {
                     Some(_) if volume.unfinished().is_some() => {
@@ -155,14 +190,37 @@ impl Restore<'_> {
     fn prepare(
         &self,
         parts: &mut [Part<'_>],
+        status: &StatusView,
         volumes: &[&VolumeView],
         services: &mut Vec<String>,
     ) -> Result<Vec<Ranges>> {
+        let lost = Vec::from_iter(parts.iter().zip(volumes).filter(|(_, volume)| is_lost(status, volume)));
+        for (part, _) in &lost {
+            // What is left of the replicas may be better than a damaged backup.
+            if self.args.lost {
+                let mut count =
+                    counter(self.job, format!("checking the backup of {}", part.name), &part.reader);
+                let see = |run| {
+                    count(&run);
+                    Ok(())
+                };
+                part.reader.read(self.args.despite_damage, see).map_err(advised)?;
+            }
+        }
+        for (part, volume) in lost {
+            console::err(self.renew(part, volume, false)?);
+        }
         self.begin(parts, services)?;
         let id = PointId(random_id()?);
         let name = format!("{BEFORE_RESTORE}{}-{:04x}", dated_name(when::now()), id.0 >> 112);
         let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
         for (part, volume) in parts.iter_mut().zip(volumes) {
+            self.note_descent(part)?;
+            if !keeps_content(status, volume) {
+                let earlier = self.invocation.volume(&volume.name)?.fill.map(|fill| fill.source);
+                self.record(volume, earlier, Some(self.fill_of(part, false)))?;
+                continue;
+            }
             // The snapshot of a run that was cut short has the content from before that run.
             let points = patiently(self.interrupt, || points_of(self.invocation, &volume.name))?;
             let earlier = volume.fill.as_ref().filter(|fill| !fill.is_finished);
@@ -181,6 +239,20 @@ impl Restore<'_> {
         parts.iter_mut().zip(volumes).map(|(part, volume)| self.compare(part, volume)).collect()
     }
 
+    /// Gives a volume that no replica can serve blank replicas, and begins its fill. Returns that in words.
+    fn renew(&self, part: &Part<'_>, volume: &VolumeView, dry_run: bool) -> Result<String, Refusal> {
+        let id = volume.id.clone();
+        let volume = volume.name.clone();
+        let request = request::VolumeRenew {
+            volume,
+            id,
+            fill: self.fill_of(part, false),
+            lost: self.args.lost,
+            dry_run,
+        };
+        Ok(self.invocation.ask_until_done(&request.into(), RENEWAL_TIMEOUT, None, &mut |_| ())?.text)
+    }
+
     /// Reads a whole image, and makes room in the snapshot space. Returns the blocks in which the volume differs.
     fn compare(&self, part: &mut Part<'_>, volume: &VolumeView) -> Result<Ranges> {
         let name = &volume.name;
@@ -194,8 +266,13 @@ impl Restore<'_> {
         // A snapshot keeps whole chunks, and its store is usually laid out for less than a quarter of the volume.
         let chunk = blkrepl_snapshots::chunk_len_for(volume.size / 4);
         let mut count = counter(self.job, format!("comparing {name} with the backup"), &part.reader);
+        let mut filled = 0;
+        let present = comparer.data_bytes();
         let mut compare = |run: Run| {
             count(&run);
+            if let Run::Data { offset, .. } = run {
+                filled += comparer.holes_in(offset..run.end());
+            }
             comparer.differences(&run, |block, has_data| {
                 if has_data {
                     join(&mut copied, block.start / chunk * chunk..block.end.next_multiple_of(chunk));
@@ -209,7 +286,7 @@ impl Restore<'_> {
         let points = patiently(self.interrupt, || points_of(self.invocation, name))?;
         let lacking =
             (points.used_bytes + Ranges::from_iter(copied).bytes()).saturating_sub(points.room_bytes);
-        if lacking > 0 && !self.args.placement.no_room_check {
+        if lacking > 0 && part.before.is_some() && !self.args.placement.no_room_check {
             let size = (points.space_bytes + lacking + lacking / 8).next_multiple_of(1 << 20) + (1 << 20);
             self.finish(&request::SnapshotSpace { volume: name.clone(), size, dry_run: false }.into())
                 .map_err(|why| {
@@ -219,6 +296,9 @@ impl Restore<'_> {
                         )
                     })
                 })?;
+        }
+        if !self.args.placement.no_room_check {
+            GrowingClaim::check(self.invocation, name, present, filled)?;
         }
         Ok(Ranges::from_iter(differing))
     }
@@ -265,8 +345,7 @@ impl Restore<'_> {
             outwait_writer(self.invocation, &part.name, &fill.export(&part.name), self.interrupt)?;
             self.record(volume, Some(fill.source), Some(fill))?;
         }
-        for part in parts.iter() {
-            let before = part.before.as_deref().unwrap_or_default();
+        for (part, before) in parts.iter().filter_map(|part| Some((part, part.before.as_ref()?))) {
             let lost =
                 points_of(self.invocation, &part.name).ok().and_then(|points| points.snapshot(before).err());
             lines.extend(lost.map(|why| format!("THE FORMER CONTENT of {} IS LOST: {why}", part.name)));
@@ -280,13 +359,17 @@ impl Restore<'_> {
 
     /// Opens the volumes again that this run has closed, if nothing was written to them. True if all are open then.
     fn undo(&self, parts: &[Part<'_>], volumes: &[&VolumeView]) -> Result<bool> {
+        let mut is_open = volumes.iter().all(|old| old.unfinished().is_none());
         for (part, old) in parts.iter().zip(volumes).filter(|(_, old)| old.unfinished().is_none()) {
             let fill = self.fill_of(part, false);
             let volume = old.name.clone();
             if self.invocation.volume(&volume)?.fill.as_ref() != Some(&fill) {
                 continue;
             }
-            let name = fill.before.context("no snapshot")?;
+            let Some(name) = fill.before else {
+                is_open = false;
+                continue;
+            };
             let has_snapshot = points_of(self.invocation, &volume)?.point(&name).is_ok();
             let changed = request::SnapshotChanged { volume: volume.clone(), since: name.clone() };
             ensure!(!has_snapshot || self.invocation.ask(&changed)?.bytes == 0, "another run has written");
@@ -299,7 +382,7 @@ impl Restore<'_> {
                 })?;
             }
         }
-        Ok(volumes.iter().all(|old| old.unfinished().is_none()))
+        Ok(is_open)
     }
 
     /// An error with the ways out. An operator may have taken one of them already.

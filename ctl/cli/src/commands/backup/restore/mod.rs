@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! choice     which backup, and which of its volumes
+//! descent    tells the cluster and the directory which branch the volumes go on from
 //! new        fills new or empty volumes
 //! in_place   overwrites volumes that have data
 //! setup      brings back what the backup describes: settings, services and schedules
@@ -9,6 +10,7 @@
 //! ```
 
 mod choice;
+mod descent;
 mod in_place;
 mod new;
 mod services;
@@ -21,7 +23,7 @@ use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, request};
-use blkrepl_backup::{Backup, Damage, Directory, Image, ImageReader, Loss};
+use blkrepl_backup::{Backup, Damage, Directory, History, Image, ImageReader, Listing, Loss};
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{Progress, Run, member_id};
@@ -44,15 +46,16 @@ use crate::run::{ConfirmArgs, Invocation, OwnJob};
 /// An empty volume is filled only if it matches the options and has no snapshot made by hand. Its scheduled snapshots
 /// are deleted. Without --at, a repeated restore with --if-missing keeps to the backup that it began with.
 ///
-/// --at also takes the name of a backup's file. A renamed volume has backups under both names; choose with --volume.
-#[derive(Debug, Args)]
+/// --at also takes the name of a backup's file. That also chooses between the branches of backups that have forked.
+/// A renamed volume has backups under both names; choose with --volume.
+#[derive(Clone, Debug, Args)]
 #[command(after_help = examples(&[
     ("Return a service to the last backup of a day", "blkrepl restore --from /mnt/backup/db --at yesterday --in-place"),
     ("In a new cluster, bring back the volumes and their service", "blkrepl restore --from /mnt/backup/db"),
     ("Restore the newest backup as the volume 'copy'", "blkrepl restore --from /mnt/backup/vol0 --as copy"),
 ]))]
 pub(crate) struct RestoreArgs {
-    /// The directory of the backups.
+    /// The name of a plan, or the directory of the backups.
     #[arg(long, value_name = "DIR", value_parser = local_path())]
     from: PathBuf,
     /// The volumes to restore, separated by commas, as the backup names them. They come from one backup [default: those
@@ -73,6 +76,10 @@ pub(crate) struct RestoreArgs {
     /// settings, plans and mirror stay as they are. Their service is stopped meanwhile.
     #[arg(long)]
     in_place: bool,
+    /// With --in-place, for a volume that no replica can serve: also give up the replicas whose nodes do not answer,
+    /// and the failed ones that still have files. Their data is overwritten.
+    #[arg(long, requires = "in_place")]
+    lost: bool,
     /// Leave the service stopped, such as in a rehearsal in which it must not take its address.
     #[arg(long)]
     stopped: bool,
@@ -128,6 +135,11 @@ struct Part<'a> {
 
 impl RestoreArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        let from = super::named::one(invocation, &self.from, self.volume.as_deref().unwrap_or_default())?;
+        Self { from, ..self.clone() }.restore(invocation)
+    }
+
+    fn restore(&self, invocation: &Invocation) -> Result<()> {
         let places = self.placement.request("", 0) != request::VolumeCreate::default();
         let refusal =
             "--in-place leaves the volumes' settings as they are; leave out the flags of `volume create`";
@@ -142,11 +154,12 @@ impl RestoreArgs {
                 tell(None);
             }
         })?;
-        let (all, problems) = directory.listing();
+        let Listing { backups: all, problems, .. } = directory.listing();
         if !problems.is_empty() {
             tell(Some(directory));
         }
-        let (backup, chosen) = self.choose(invocation, &all)?;
+        let (backup, chosen) = self.choose(invocation, &History::of(directory.manifest()), &all)?;
+        let _hold = directory.hold(&Vec::from_iter(chosen.iter().map(|(image, _)| *image)))?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
         let restore = Restore { args: self, invocation, job, interrupt, directory, backup };
@@ -160,8 +173,11 @@ impl RestoreArgs {
         }
         let filled = if self.in_place { restore.in_place(&mut parts) } else { restore.fill_new(&mut parts) };
         let filled = job.end(filled);
-        if directory.problems() != problems {
-            tell(Some(directory));
+        if filled.is_ok() && !self.confirm.is_dry_run() {
+            restore.close_rivals(&parts);
+        }
+        if directory.listing().problems != problems {
+            tell(directory.anew().ok().as_ref().or(Some(directory)));
         }
         let (mut lines, services) = filled?;
         let mut volumes = Vec::new();
@@ -169,6 +185,11 @@ impl RestoreArgs {
         for Part { image, name, loss, before, .. } in parts {
             lines.extend(
                 loss.as_ref().map(|loss| format!("{name} IS NOT WHOLE: {loss}; check its file system")),
+            );
+            lines.extend(
+                image
+                    .lacks_hash
+                    .then(|| format!("{name} is not proven, because its backup has lost its hash")),
             );
             let known = if self.confirm.is_dry_run() { problems.get(&*image.file) } else { None };
             lines.extend(known.map(|why| format!("{name} would not be whole: {why}")));

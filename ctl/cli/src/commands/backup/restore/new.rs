@@ -128,6 +128,7 @@ impl Restore<'_> {
                 self.keep_stopped()?;
             }
             writer.flush()?;
+            self.note_descent(part)?;
             self.fill(planned)
         };
         volume.fill(content, || Ok(())).map(drop)

@@ -1,5 +1,7 @@
 //! Brings back what a backup describes, as far as this cluster can have it.
 
+use std::path::Path;
+
 use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
@@ -10,6 +12,7 @@ use blkrepl_cluster::Level;
 use blkrepl_transfer::retold;
 use toml::Value;
 
+use super::super::record;
 use super::{Part, Restore};
 use crate::commands::cluster_file::protection::plan_keys;
 use crate::commands::cluster_file::{Service, Setup, Volume};
@@ -34,8 +37,11 @@ impl Restore<'_> {
         let Some(old) = described else { return };
         wanted.durability = given.unwrap_or(old.durability);
         wanted.checksums = wanted.checksums.or(old.checksums);
-        if is_copy || status.feature_level < Level::SPECS.into() {
+        if status.feature_level < Level::SPECS.into() {
             return;
+        }
+        if is_copy {
+            return inherit_pool(wanted, old, status);
         }
         let spec = &mut wanted.spec;
         spec.change.fill_from(old.settings.as_change());
@@ -138,12 +144,21 @@ impl Restore<'_> {
             lines.extend(setup.plans.iter().map(|(name, plan)| {
                 format!(
                     "NO BACKUPS are made here yet. Unless this is a rehearsal, type `{}`",
-                    command(name, plan)
+                    command(name, plan, &self.args.from)
                 )
             }));
         }
         Ok(())
     }
+}
+
+/// Gives a copy the pool of the `old` volume, if the nodes that it needs have that pool.
+fn inherit_pool(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
+    let all = status.nodes.iter().filter(|node| node.kind == NodeKind::Data).count();
+    let mut copy =
+        request::VolumeCreate { copies: wanted.copies.or(u8::try_from(all).ok()), ..wanted.clone() };
+    inherit_wish(&mut copy, old, status);
+    wanted.pool = copy.pool;
 }
 
 /// Gives a restored volume its `old` pool and number of copies. The copies that no node can take now follow later.
@@ -177,8 +192,14 @@ fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &Statu
     }
 }
 
-/// The command that makes a plan.
-fn command(name: &str, plan: &PlanSpec) -> String {
+/// The command that makes a plan for the directory `from`. Its former path may be an empty mount point here.
+fn command(name: &str, plan: &PlanSpec, from: &Path) -> String {
+    let mut plan = plan.clone();
+    plan.settings.to = record::place(from);
+    if !plan.labels.is_empty() {
+        plan.settings.to.truncate(plan.settings.to.rfind('/').unwrap_or(0));
+    }
+    let plan = &plan;
     let flags = plan_keys(plan).into_iter().filter_map(|(key, value)| {
         let value = match value? {
             Value::String(text) => format!(" {}", quoted(&text)),

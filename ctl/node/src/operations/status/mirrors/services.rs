@@ -161,7 +161,13 @@ mod tests {
             ..Default::default()
         }];
         edit(&mut services);
-        let volumes = vec![OutlinedVolume { key: 0, name: "db".into(), size: 0, is_unfinished: false }];
+        let volumes = vec![OutlinedVolume {
+            key: 0,
+            name: "db".into(),
+            size: 0,
+            is_unfinished: false,
+            guards: Default::default(),
+        }];
         Outline { volumes, services, ..Outline::default() }
     }
 

@@ -1,0 +1,225 @@
+//! Decides which backups a rule gives up. Pure.
+//!
+//! A rule touches only the backups of its owner. It spares the head of each branch, and whatever a rival of the live
+//! branch may need. A changed rule removes what the former one kept only after a day, or with an operator's consent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blkrepl_api::plans::GRACE_S;
+use blkrepl_api::snapshots::PointId;
+use blkrepl_cluster::Retention;
+use blkrepl_core::mutation::{Mutation, mutated};
+
+use crate::history::{Evidence, History};
+use crate::listing::Listing;
+use crate::manifest::{Backup, Image, Manifest, NextRule, Owner, Rule};
+
+/// Who prunes, and by which rule.
+#[derive(Clone, Debug)]
+pub struct Terms {
+    /// Whose backups these are.
+    pub owner: Owner,
+    /// `None` keeps all.
+    pub keep: Option<Retention>,
+    /// An operator has agreed to what a changed rule removes.
+    pub has_consent: bool,
+    /// A plan backs up to the directory, so the scheduled backups that have no owner yet are the plan's.
+    pub has_plan: bool,
+}
+
+/// What a rule decides.
+#[derive(Debug, Default)]
+pub struct Pruning {
+    /// The times of the backups that go.
+    pub removed: Vec<u64>,
+    /// The times of those that go when the grace of a changed rule ends.
+    pub waiting: Vec<u64>,
+    /// When that is.
+    pub grace_end: Option<u64>,
+    /// For each backup of the owner, whether it stays.
+    stays: BTreeMap<PointId, bool>,
+    rule: Option<Rule>,
+}
+
+impl Terms {
+    /// Earlier releases have recorded only whether a schedule has made a backup.
+    pub fn owns(&self, image: &Image) -> bool {
+        match (&image.owner, &self.owner) {
+            (Some(_), _) if mutated(Mutation::B1) && image.every_s.is_some() => true,
+            (Some(owner), _) => *owner == self.owner,
+            (None, Owner::Plan(_)) => image.every_s.is_some(),
+            (None, Owner::Timer(every_s)) => image.every_s == Some(*every_s) && !self.has_plan,
+            (None, Owner::Hand) => image.every_s.is_none(),
+            (None, Owner::Run(_)) => false,
+        }
+    }
+}
+
+/// The backups of one owner and some volumes, oldest first.
+struct Pool<'m> {
+    all: Vec<Backup<'m>>,
+    /// Those that the volumes go on from, and of these the ones that have all volumes and no damage.
+    live: Vec<Backup<'m>>,
+    whole: Vec<Backup<'m>>,
+    /// Those that stay whatever the rule says.
+    spared: BTreeSet<PointId>,
+}
+
+impl<'m> Pool<'m> {
+    fn of(listing: &Listing<'m>, terms: &Terms, volumes: &[Evidence]) -> Self {
+        let history = History::of(listing.manifest);
+        let courses = BTreeMap::from_iter(volumes.iter().map(|evidence| {
+            let course = history.course(evidence);
+            (&*evidence.record.id, (history.line(&course), course))
+        }));
+        let mut all = listing.backups.clone();
+        all.retain(|backup| backup.0.iter().all(|it| courses.contains_key(&*it.volume_id) && terms.owns(it)));
+        // A plan has a name. A timer or a command is known by its volumes, so one with fewer volumes is another owner.
+        let is_named = matches!(terms.owner, Owner::Plan(_));
+        all.retain(|backup| is_named || backup.0.len() == volumes.len() || backup.0[0].owner.is_none());
+        let is_live = |image: &Image| courses[&*image.volume_id].0.has(image);
+        let may_go = |image: &Image| {
+            let course = &courses[&*image.volume_id].1;
+            let is_settled = course.rivals.is_empty() && (is_live(image) || history.is_closed(image));
+            !image.pinned && course.head.is_some_and(|head| head.branch() == image.branch() || is_settled)
+        };
+        let stay = all.iter().filter(|backup| !backup.0.iter().all(may_go));
+        let mut spared = BTreeSet::from_iter(stay.map(|backup| backup.id()));
+        let mut newest = BTreeMap::new();
+        for image in listing.backups.iter().flat_map(|backup| backup.0) {
+            newest.insert((image.branch(), listing.is_whole(image)), image.id);
+        }
+        let is_head = |id: &PointId, branch| newest.get(&(branch, true)) == Some(id);
+        for image in all.iter().flat_map(|backup| backup.0) {
+            if is_head(&image.id, image.branch())
+                || history.head(image).is_some_and(|head| head.id == image.id)
+            {
+                spared.insert(image.id);
+            }
+        }
+        let live = Vec::from_iter(all.iter().copied().filter(|backup| backup.0.iter().all(is_live)));
+        let mut whole = live.clone();
+        whole.retain(|backup| {
+            backup.0.len() == volumes.len() && backup.0.iter().all(|it| listing.is_whole(it))
+        });
+        Self { all, live, whole, spared }
+    }
+
+    /// A backup of a closed branch, or one that lacks a volume or is damaged, takes the place of no better one.
+    fn kept(&self, keep: Option<&Retention>, now: u64) -> BTreeSet<PointId> {
+        let Some(keep) = keep else { return self.all.iter().map(|backup| backup.id()).collect() };
+        let mut kept = self.spared.clone();
+        let mut last = None;
+        for backups in [&self.all, &self.live, &self.whole] {
+            // Each list is a part of the one before.
+            if last.replace(backups.len()) != Some(backups.len()) {
+                let keeps = keep.keeps(&Vec::from_iter(backups.iter().map(|backup| backup.time())), now);
+                let chosen =
+                    backups.iter().zip(keeps).filter_map(|(backup, is_kept)| is_kept.then_some(backup));
+                // The last one is the base of the next backup, even if the clock was set back.
+                kept.extend(chosen.chain(backups.last()).map(|backup| backup.id()));
+            }
+        }
+        kept
+    }
+}
+
+impl Pruning {
+    /// Applies `terms` to the backups of these `volumes` at the time `now`. A backup with any other volume stays,
+    /// whatever that volume's name.
+    pub fn of(listing: &Listing<'_>, terms: &Terms, volumes: &[Evidence], now: u64) -> Self {
+        let pool = Pool::of(listing, terms, volumes);
+        let mut volume_ids = Vec::from_iter(volumes.iter().map(|evidence| evidence.record.id.clone()));
+        volume_ids.sort();
+        let mut rule = Rule { owner: terms.owner.clone(), volume_ids, keep: terms.keep.clone(), next: None };
+        let mut kept = pool.kept(terms.keep.as_ref(), now);
+        let mut pruning = Self::default();
+        let rules = &listing.manifest.rules;
+        // The plan has got more volumes since.
+        let is_earlier = |other: &&Rule| {
+            matches!(rule.owner, Owner::Plan(_))
+                && other.owner == rule.owner
+                && other.volume_ids.iter().all(|id| rule.volume_ids.contains(id))
+        };
+        let recorded =
+            rules.iter().find(|other| other.is_for(&rule)).or_else(|| rules.iter().rfind(is_earlier));
+        // The first --keep that an operator types is no change, and an older format records no rule.
+        let former = match recorded {
+            Some(recorded) => &recorded.keep,
+            None if terms.owner == Owner::Hand || !listing.has_owners => &terms.keep,
+            None => &None,
+        };
+        if let Some(keep) = terms.keep.as_ref().filter(|keep| former.as_ref() != Some(keep)) {
+            let announced = recorded.and_then(|it| it.next.as_ref()).filter(|next| next.keep == *keep);
+            let since = announced.map_or(now, |next| next.since.min(now));
+            let formerly = pool.kept(former.as_ref(), now);
+            let waiting =
+                pool.all.iter().filter(|it| formerly.contains(&it.id()) && !kept.contains(&it.id()));
+            let waiting = Vec::from_iter(waiting.map(|backup| backup.time()));
+            if !waiting.is_empty() && !terms.has_consent && now - since < GRACE_S {
+                rule.keep.clone_from(former);
+                rule.next = Some(NextRule { keep: keep.clone(), since, count: waiting.len() });
+                pruning.grace_end = Some(since.saturating_add(GRACE_S));
+                pruning.waiting = waiting;
+                kept.extend(formerly);
+            }
+        }
+        for backup in &pool.all {
+            let stays = kept.contains(&backup.id());
+            pruning.stays.insert(backup.id(), stays);
+            pruning.removed.extend((!stays && backup.0[0].kept).then(|| backup.time()));
+        }
+        pruning.rule = listing.has_owners.then_some(rule);
+        pruning
+    }
+
+    /// Whether [`Self::apply`] changes the manifest.
+    pub(crate) fn changes(&self, manifest: &Manifest) -> bool {
+        let differs = |image: &Image| {
+            let lacks_owner = self.rule.is_some() && image.owner.is_none();
+            self.stays.get(&image.id).is_some_and(|stays| *stays != image.kept || lacks_owner)
+        };
+        manifest.images.iter().any(differs)
+            || !self.stays.is_empty() && self.rule.iter().any(|rule| !manifest.rules.contains(rule))
+    }
+
+    /// Lets the backups expire that go, and records the rule.
+    pub(crate) fn apply(&self, manifest: &mut Manifest) {
+        for image in &mut manifest.images {
+            let Some(stays) = self.stays.get(&image.id) else { continue };
+            image.kept = *stays;
+            image.expired = !*stays;
+            if let Some(rule) = &self.rule {
+                image.owner.get_or_insert_with(|| rule.owner.clone());
+            }
+        }
+        if let Some(rule) = &self.rule {
+            manifest.rules.retain(|other| !other.is_for(rule));
+            manifest.rules.push(rule.clone());
+        }
+    }
+}
+
+impl Manifest {
+    /// Gives up the backups with these ids. Those of the `listed` ones that have expired, and stand in for damaged
+    /// ones, are kept again. A closed branch stays closed.
+    pub(crate) fn delete(&mut self, listed: &BTreeSet<PointId>, ids: &[PointId]) {
+        let history = History::of(self);
+        let closed = self.images.iter().filter(|image| image.kept && history.is_closed(image));
+        let mut closed = BTreeSet::from_iter(closed.map(|image| image.branch().to_owned()));
+        for image in self.images.iter_mut().rev().filter(|image| listed.contains(&image.id)) {
+            image.kept = !ids.contains(&image.id);
+            image.expired = false;
+            image.is_closed = image.kept && closed.remove(image.branch());
+        }
+    }
+
+    /// Forgets the images whose files are gone.
+    pub(crate) fn forget(&mut self, gone: &[Image]) {
+        let files = BTreeSet::from_iter(gone.iter().map(|image| &image.file));
+        let broken = BTreeSet::from_iter(gone.iter().map(|image| image.id));
+        self.images.retain(|image| !files.contains(&image.file));
+        // Without one of its volumes, an expired backup can stand in for no other.
+        self.images.iter_mut().for_each(|image| image.expired &= !broken.contains(&image.id));
+    }
+}

@@ -1,0 +1,99 @@
+//! Readers beside a writer, a lost manifest, and a directory without room.
+
+use super::*;
+
+fn with_backups(name: &str, format: Format) -> Option<(TempDir, Rig)> {
+    let (top, mut rig) = Rig::new(name, 64 * BLOCK)?;
+    rig.format = format;
+    rig.write(0..40);
+    for _ in 0..3 {
+        rig.back_up();
+        rig.work(5);
+    }
+    Some((top, rig))
+}
+
+fn lose_manifests(rig: &Rig) {
+    fs::remove_file(rig.path.join("manifest-copy.json")).unwrap();
+    fs::write(rig.path.join("manifest.json"), "rubbish").unwrap();
+}
+
+#[test]
+fn a_restore_keeps_its_files_while_backups_come_and_go_and_a_check_minds_neither() {
+    let Some((_top, mut rig)) = with_backups("backup_held_files", Format::Third) else { return };
+    let reader = rig.read();
+    let old = rig.listed().pop().unwrap();
+    let hold = reader.hold(&[&old]).unwrap();
+    rig.wish.is_full = true;
+    rig.keep = Some("1x1h");
+    let new = rig.back_up().image;
+    assert_eq!(rig.listed().len(), 1);
+    assert_eq!(rig.restore(&old, false).unwrap(), None);
+    drop(hold);
+    rig.prune(&mut rig.open(), rig.keep);
+    assert!(rig.files().keys().all(|name| !name.contains('@') || name.starts_with(&new.file)));
+    let findings = check(&reader).unwrap();
+    assert!(findings.files.is_empty() && findings.losses.is_empty() && reader.listing().problems.is_empty());
+    assert!(reader.hold(&[&old]).is_err());
+}
+
+#[test]
+fn labels_give_a_lost_manifest_back_with_its_pins_and_the_chain_goes_on() {
+    let Some((_top, mut rig)) = with_backups("backup_labels", Format::Second) else { return };
+    rig.format = Format::Third;
+    rig.back_up();
+    rig.open().change(|manifest| manifest.images[1].pinned = true).unwrap();
+    let label = rig.path.join(labels::label_of(&rig.listed()[2]));
+    fs::write(label, "{}").unwrap();
+    rig.check_all();
+    let before = rig.read().manifest().clone();
+    lose_manifests(&rig);
+    let rebuilt = rig.read().manifest().clone();
+    assert_eq!(
+        (rebuilt.id, rebuilt.images, rebuilt.descriptions),
+        (before.id, before.images, before.descriptions)
+    );
+    assert!(rig.back_up().image.base.is_some() && !rig.read().is_rebuilt());
+    rig.check_all();
+}
+
+#[test]
+fn images_without_labels_come_back_unproven_and_no_rule_removes_them() {
+    let Some((_top, mut rig)) = with_backups("backup_headers", Format::Second) else { return };
+    let before = rig.listed();
+    lose_manifests(&rig);
+    rig.keep = Some("1x1h");
+    let taken = rig.taken.clone();
+    assert!(rig.back_up().image.base.is_none());
+    for (old, found) in before.iter().zip(rig.listed()) {
+        assert_eq!((&found.file, found.time, found.lacks_hash), (&old.file, old.time, true));
+        rig.taken.insert(found.id, taken[&old.id].clone());
+    }
+    rig.check_all();
+    fs::remove_file(rig.path.join(&before[1].file)).unwrap();
+    lose_manifests(&rig);
+    assert_eq!(Vec::from_iter(rig.read().listing().problems.into_keys()), [&before[1].file, &before[2].file]);
+}
+
+#[test]
+fn a_full_image_that_does_not_fit_is_put_off_and_health_learns_its_size() {
+    let Some((_top, mut rig)) = with_backups("backup_put_off", Format::Third) else { return };
+    let lacks = |rig: &Rig, room| {
+        let directory = rig.read();
+        let survey =
+            Survey::new(directory.listing(), Surroundings { room, ..Surroundings::default() }, rig.now);
+        survey.holding(&rig.evidence(), &[rig.evidence()]).lacks_room_for
+    };
+    let needed = lacks(&rig, Some(1)).unwrap();
+    assert_eq!(lacks(&rig, Some(needed)), None);
+    rig.wish = Wish { is_full: false, full_every_s: Some(HOUR), room: Some(needed - 1) };
+    assert!(matches!(
+        rig.back_up(),
+        Written { why: Some(Obstacle::NoRoom(_)), image: Image { base: Some(_), .. }, .. }
+    ));
+    assert!(lacks(&rig, None).is_some());
+    rig.wish.room = None;
+    let full = rig.back_up().image;
+    assert!(full.base.is_none() && (needed / 2..needed * 2).contains(&full.file_bytes), "{needed}");
+    assert_eq!(lacks(&rig, None), None);
+}

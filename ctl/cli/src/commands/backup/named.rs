@@ -1,0 +1,77 @@
+//! The directories that an operator means by a path, or by the name of a plan.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use blkrepl_api::health::listed;
+use blkrepl_api::{Refusal, request};
+use blkrepl_backup::Directory;
+
+use crate::run::Invocation;
+
+/// What a path or a name stands for.
+pub(super) enum Named {
+    One(PathBuf),
+    /// The directories of a plan with a label, each with its volumes.
+    Several(Vec<(PathBuf, Vec<String>)>),
+}
+
+impl Named {
+    /// A directory that has backups comes before a plan of the same name. `PLAN/NAME` is one directory of a plan with
+    /// a label.
+    pub(super) fn of(invocation: &Invocation, path: &Path) -> Self {
+        let mut parts = path.iter();
+        let name = parts.next().and_then(|name| name.to_str());
+        let name = if path.is_relative() && Directory::is_absent(path) { name } else { None };
+        let plans =
+            name.and_then(|name| invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok());
+        let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::One(path.into()) };
+        let to = Path::new(&plan.spec.settings.to);
+        match parts.next() {
+            Some(_) if plan.spec.labels.is_empty() || parts.next().is_some() => Self::One(path.into()),
+            Some(below) => Self::One(to.join(below)),
+            None if plan.spec.labels.is_empty() => Self::One(to.into()),
+            None => {
+                // The directories of deleted volumes are still there.
+                let entries = to.read_dir().into_iter().flatten().flatten();
+                let mut dirs = Vec::from_iter(entries.map(|entry| entry.path()));
+                dirs.retain(|dir| dir.is_dir() && !Directory::is_absent(dir));
+                dirs.sort();
+                let with_volumes = |dir: PathBuf| {
+                    let group = plan.groups.iter().find(|group| Path::new(&group.place) == dir);
+                    let own =
+                        || Vec::from_iter(dir.file_name().map(|name| name.to_string_lossy().into_owned()));
+                    let volumes = group.map_or_else(own, |group| group.volumes.clone());
+                    (dir, volumes)
+                };
+                if dirs.is_empty() {
+                    Self::One(to.into())
+                } else {
+                    Self::Several(dirs.into_iter().map(with_volumes).collect())
+                }
+            }
+        }
+    }
+}
+
+/// The one directory that is meant. `hints` are volumes or files, which choose among those of a plan with a label.
+pub(super) fn one(invocation: &Invocation, path: &Path, hints: &[String]) -> Result<PathBuf> {
+    let mut all = match Named::of(invocation, path) {
+        Named::One(dir) => return Ok(dir),
+        Named::Several(all) => all,
+    };
+    let names = Vec::from_iter(
+        all.iter().filter_map(|(dir, _)| Some(path.join(dir.file_name()?).display().to_string())),
+    );
+    let volume_of = |hint: &String| hint.split('@').next().unwrap_or_default().to_owned();
+    all.retain(|(_, volumes)| hints.iter().all(|hint| volumes.contains(&volume_of(hint))));
+    match &all[..] {
+        [(only, _)] => Ok(only.clone()),
+        _ => Err(Refusal::invalid(format!(
+            "plan {} has a directory for each service or volume; name one of {}",
+            path.display(),
+            listed(&names)
+        ))
+        .into()),
+    }
+}

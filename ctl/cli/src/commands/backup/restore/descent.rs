@@ -1,0 +1,65 @@
+//! A restore is an operator's choice of a branch, so the backups that follow it are no surprise.
+
+use anyhow::Result;
+use blkrepl_api::backups::{Deed, Guard, Guards};
+use blkrepl_backup::{Directory, Format, History};
+use blkrepl_cluster::Level;
+use blkrepl_host::console;
+
+use super::super::points::patiently;
+use super::super::{description, evidence, record};
+use super::{Part, Restore};
+
+impl Restore<'_> {
+    /// Records what the unfinished volume of a part will go on from. A volume that comes back in place of a lost one
+    /// is also expected to get that one's backups and mirror.
+    pub(super) fn note_descent(&self, part: &Part<'_>) -> Result<()> {
+        let status = patiently(self.interrupt, || self.invocation.partial_status(&[&part.name]))?;
+        let Some(volume) = status.volume(&part.name) else { return Ok(()) };
+        if status.feature_level < Level::BRANCHES.into() {
+            return Ok(());
+        }
+        let history = History::of(self.directory.manifest());
+        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0));
+        let mut had = Guards::new();
+        if self.args.names.is_none() && volume.id != part.image.volume_id {
+            let setup = description::read(self.directory, self.backup);
+            let planned = setup.plans.keys().next().map(|name| format!("the backup plan {name}"));
+            let timed =
+                part.image.every_s.map(|_| format!("regular backups to {}", self.args.from.display()));
+            had.extend(planned.or(timed).map(|words| (Guard::Backups, words)));
+            had.extend(setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}"))));
+        }
+        Ok(evidence::tell(
+            self.invocation,
+            self.directory,
+            vec![volume.id.clone()],
+            deed,
+            had,
+            self.interrupt,
+        )?)
+    }
+
+    /// After a restore in place, closes the other branches of the volumes. If a backup runs, or the directory is
+    /// read-only, the next backup does that. Any other restore may be a rehearsal, and leaves the directory alone.
+    pub(super) fn close_rivals(&self, parts: &[Part<'_>]) {
+        let history = History::of(self.directory.manifest());
+        if !self.args.in_place
+            || self.args.names.is_some()
+            || parts.iter().all(|part| history.others(part.image).is_empty())
+        {
+            return;
+        }
+        let files = Vec::from_iter(parts.iter().map(|part| part.image.file.clone()));
+        let close = || {
+            let mut directory = Directory::for_writing(&self.args.from, Format::First, &record::impatient())?;
+            // A branch that has grown meanwhile is not the one that the operator has passed over.
+            if directory.manifest().images == self.directory.manifest().images {
+                directory.change(|manifest| manifest.choose_branches(&files))?;
+            }
+            record::update(self.invocation, &self.args.from, Some(&directory), None);
+            anyhow::Ok(())
+        };
+        close().unwrap_or_else(|_| console::err("the next backup closes the other branch"));
+    }
+}

@@ -1,0 +1,160 @@
+//! Notices after a command that a volume has taken the place of a protected one, or has lost its plan with a label.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::service::Service;
+use crate::state::mirrors::Mirror;
+use crate::state::protection::{Guard, Guards, Place};
+use crate::state::{ClusterState, VolumeRecord};
+
+/// Follows the change of one volume. The plans and schedules of a deleted volume must still be there.
+pub(super) fn follow_volume(
+    state: &mut ClusterState,
+    old: Option<&VolumeRecord>,
+    new: Option<&VolumeRecord>,
+) {
+    let has_kept_name = old.zip(new).is_some_and(|(old, new)| old.name == new.name);
+    if let Some(old) = old
+        && !has_kept_name
+    {
+        let guards = state.bequest(old);
+        state.protection.vacate(Place::Name(old.name.clone()), guards);
+        if state.backups.contains_key(&old.id) || state.ancestry.contains_key(&old.id) {
+            state.protection.free_name(old.name.clone(), old.id);
+        }
+    }
+    let Some(new) = new else { return };
+    if !has_kept_name {
+        let guards = state.protection.fill(&Place::Name(new.name.clone()));
+        // A blank volume has only the name in common with the last one.
+        if old.is_some() || new.fill.is_some() {
+            state.protection.expect(new.id, guards);
+        }
+    } else if let Some(old) = old.filter(|old| old.labels != new.labels && new.life.retired.is_none()) {
+        let mut guards = state.guards(old);
+        guards.retain(|guard, _| *guard == Guard::Backups);
+        state.protection.expect(new.id, guards);
+    }
+}
+
+/// Follows a change of the services, which were `earlier`. Returns true if a service has other volumes now.
+pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<String, Service>) -> bool {
+    let volumes = |service: Option<&Service>| {
+        BTreeSet::from_iter(service.iter().flat_map(|it| &it.spec.volumes).map(|used| used.name.clone()))
+    };
+    let mut has_changed = false;
+    let present = state.services.by_name.clone();
+    for name in BTreeSet::from_iter(earlier.keys().chain(present.keys())) {
+        let old = volumes(earlier.get(name));
+        let new = volumes(present.get(name));
+        if old == new {
+            continue;
+        }
+        has_changed = true;
+        let place = Place::Service(name.clone());
+        let mut guards = state.protection.fill(&place);
+        let left = old.difference(&new).filter_map(|name| state.volume_by_name(name));
+        guards.extend(left.flat_map(|volume| state.bequest(volume)));
+        let added = new.difference(&old).filter_map(|name| Some(state.volume_by_name(name)?.id));
+        for id in Vec::from_iter(added) {
+            state.protection.expect(id, guards.clone());
+        }
+        if new.is_empty() {
+            state.protection.vacate(place, guards);
+        }
+    }
+    has_changed
+}
+
+/// This site has become the source of a mirror, so its volumes should have what those of the far site had.
+pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
+    for (key, id) in mirror.keyed() {
+        let mut far = mirror.roster.far.iter().flat_map(|far| &far.volumes);
+        let Some(far) = far.find(|volume| volume.key == key) else { continue };
+        let all = [
+            (far.guards.has_backups, Guard::Backups, "regular backups at the far site"),
+            (far.guards.has_schedule, Guard::Schedule, "a snapshot schedule at the far site"),
+            (far.guards.has_grants, Guard::Grants, "grants at the far site"),
+        ];
+        let had = all.into_iter().filter(|(had, ..)| *had).map(|(_, guard, words)| (guard, words.into()));
+        state.protection.expect(id, Guards::from_iter(had));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_core::types::VolumeId;
+
+    use super::*;
+    use crate::command::ClusterOp;
+    use crate::fixture::{Cluster, VOL};
+    use crate::level::Level;
+    use crate::service::VolumeUse;
+    use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
+    use crate::state::plans::{BackupPlan, PlanOp, PlanSettings};
+
+    const COPY: VolumeId = VolumeId(8);
+
+    fn plan(name: &str, volume: VolumeId) -> ClusterOp {
+        let settings = PlanSettings { to: format!("/{name}"), ..Default::default() };
+        let plan = BackupPlan { volumes: vec![volume], settings, ..Default::default() };
+        ClusterOp::Plan(PlanOp::Set(name.into(), Box::new(plan)))
+    }
+
+    /// The volume vol0 has a plan, and the volume copy has none.
+    fn cluster() -> Cluster {
+        let mut c = Cluster::pair();
+        c.state.volumes.insert(COPY, VolumeRecord { id: COPY, name: "copy".into(), ..c.vol().clone() });
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        c.must(plan("a", VOL));
+        c
+    }
+
+    fn lost(c: &Cluster) -> Vec<(VolumeId, String)> {
+        let all = c.state.protection.lost.iter();
+        all.flat_map(|(id, guards)| guards.values().map(|words| (*id, words.clone()))).collect()
+    }
+
+    #[test]
+    fn a_volume_that_takes_the_name_of_a_protected_one_lacks_its_plan_until_it_has_one() {
+        let rename = |volume, from: &str, to: &str| ClusterOp::RenameVolume {
+            volume,
+            from: from.into(),
+            to: to.into(),
+        };
+        for deletes_first in [false, true] {
+            let mut c = cluster();
+            c.must(if deletes_first {
+                ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false }
+            } else {
+                rename(VOL, "vol0", "old")
+            });
+            assert_eq!(lost(&c), []);
+            c.must(rename(COPY, "copy", "vol0"));
+            assert_eq!(lost(&c), [(COPY, "the backup plan a to /a".into())]);
+            c.must(plan("b", COPY));
+            c.must(ClusterOp::Plan(PlanOp::Remove("b".into())));
+            assert_eq!(lost(&c), [], "an operator has ended this plan");
+        }
+    }
+
+    #[test]
+    fn a_service_that_gets_another_volume_lacks_the_plan_until_an_operator_accepts_that() {
+        let mut c = cluster();
+        for volume in [Some("vol0"), None, Some("copy")] {
+            let earlier = c.state.services.by_name.clone();
+            let mut service = Service::default();
+            service
+                .spec
+                .volumes
+                .extend(volume.map(|name| VolumeUse { name: name.into(), ..Default::default() }));
+            c.state.services.by_name.insert("shop".into(), service);
+            assert!(follow_services(&mut c.state, &earlier));
+        }
+        c.state.services.by_name.clear();
+        assert_eq!(lost(&c).len(), 1);
+        let risk = FindingKey { kind: FindingKind::ProtectionLost, subject: Subject::Volume(COPY) };
+        c.must(ClusterOp::Health(HealthOp::Accept { risk, accepted: true }));
+        assert!(lost(&c).is_empty() && c.state.findings.accepted.is_empty(), "the next loss warns again");
+    }
+}

@@ -1,0 +1,159 @@
+//! Which backups the content of each volume goes on from. A volume's bookmarks say the same, but they can be deleted.
+//! A cluster that goes back in time takes this record with it, and so lacks the newest backup of its target.
+
+use blkrepl_core::types::{LineageId, VolumeId};
+use blkrepl_snapshots::PointId;
+use serde::{Deserialize, Serialize};
+
+use super::backups::{TARGETS_MAX, TIMES_MAX};
+use super::mirrors::Mirror;
+
+/// The most branches that one restore takes the place of.
+const HEADS_MAX: usize = 16;
+/// The most directories of which a site tells the far site.
+const TOLD_MAX: usize = 3;
+
+/// What one volume goes on from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ancestry {
+    /// The one that was used last comes last.
+    directories: Vec<InDirectory>,
+    /// Its part in the last mirror that it has left. Its content may still be what the far site has backed up.
+    pub former_part: Option<MirrorPart>,
+}
+
+/// A volume's part in a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorPart {
+    /// The mirror's id and the volume's key, which are the same at both sites.
+    pub volume: String,
+    /// The mirror's era.
+    pub era: u64,
+    /// The era of its last takeover, at either site.
+    pub takeover_era: Option<u64>,
+    /// The id of its other cluster, if that has told it.
+    pub far_site: Option<String>,
+    /// The last backups that the volume there goes on from.
+    pub far_backups: Vec<PointId>,
+}
+
+impl MirrorPart {
+    /// The parts of all volumes of a mirror.
+    pub fn all(mirror: &Mirror) -> impl Iterator<Item = (VolumeId, Self)> {
+        let outline = mirror.roster.far.as_ref();
+        let far = outline.and_then(|far| far.site.as_ref());
+        mirror.all_keyed().into_iter().map(move |(key, id)| {
+            let twin = outline.and_then(|far| far.volumes.iter().find(|volume| volume.key == key));
+            let part = Self {
+                volume: format!("{:032x}/{key}", mirror.id),
+                era: mirror.era,
+                takeover_era: mirror.takeover_era.max(far.and_then(|far| far.takeover_era)),
+                far_site: far.map(|far| far.cluster.to_string()),
+                far_backups: twin.map(|twin| twin.guards.backups.clone()).unwrap_or_default(),
+            };
+            (id, part)
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct InDirectory {
+    /// The id in the directory's manifest.
+    directory: String,
+    /// A forced promotion may lose what these backups hold, so they count only in this lineage.
+    lineage: LineageId,
+    made: Vec<PointId>,
+    restored: Option<Restored>,
+}
+
+/// A restore that no backup has followed yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Restored {
+    /// The source of the volume's fill. The restore counts only while the volume has that fill, and it is finished.
+    pub source: PointId,
+    /// The branch of the restored backup.
+    pub branch: String,
+    /// The number of the newest image of that branch at that time.
+    pub number: u64,
+    /// The newest backup of each branch of the volume at that time. That of the restored branch is the last.
+    pub heads: Vec<PointId>,
+}
+
+/// What has happened between a volume and a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Deed {
+    /// This backup was made.
+    Made(PointId),
+    /// The volume is being restored.
+    Restored(Restored),
+}
+
+impl Ancestry {
+    /// Records a deed. Repeating it changes nothing.
+    pub fn note(&mut self, directory: String, lineage: LineageId, deed: Deed) {
+        self.directories.retain(|known| known.lineage == lineage);
+        let known = self.directories.extract_if(.., |known| known.directory == directory).next();
+        let mut known = known.unwrap_or(InDirectory { directory, lineage, made: Vec::new(), restored: None });
+        match deed {
+            Deed::Made(id) => {
+                known.made.retain(|other| *other != id);
+                known.made.push(id);
+                known.made.drain(..known.made.len().saturating_sub(TIMES_MAX));
+                known.restored = None;
+            }
+            Deed::Restored(mut restored) => {
+                restored.heads.drain(..restored.heads.len().saturating_sub(HEADS_MAX));
+                known.restored = Some(restored);
+            }
+        }
+        self.directories.push(known);
+        self.directories.drain(..self.directories.len().saturating_sub(TARGETS_MAX));
+    }
+
+    fn known(&self, directory: &str, lineage: LineageId) -> Option<&InDirectory> {
+        self.directories.iter().find(|known| known.directory == directory && known.lineage == lineage)
+    }
+
+    /// The last backups that were made of the volume in this directory, oldest first.
+    #[must_use]
+    pub fn made(&self, directory: &str, lineage: LineageId) -> &[PointId] {
+        self.known(directory, lineage).map_or(&[], |known| &known.made)
+    }
+
+    /// The last backup that the volume goes on from, in each of the directories that were used last.
+    #[must_use]
+    pub fn latest(&self, lineage: LineageId) -> Vec<PointId> {
+        let known = self.directories.iter().rev().filter(|known| known.lineage == lineage).take(TOLD_MAX);
+        known
+            .filter_map(|known| known.restored.as_ref().map_or(&known.made, |it| &it.heads).last().copied())
+            .collect()
+    }
+
+    /// The restore from this directory that no backup has followed.
+    #[must_use]
+    pub fn restored(&self, directory: &str, lineage: LineageId) -> Option<&Restored> {
+        self.known(directory, lineage)?.restored.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_ends_a_restore_and_a_forced_promotion_ends_both() {
+        let mut ancestry = Ancestry::default();
+        let restored = Restored { source: PointId(2), branch: "b".into(), number: 1, heads: Vec::new() };
+        (0..20).for_each(|id| ancestry.note("a".into(), LineageId(1), Deed::Made(PointId(id))));
+        ancestry.note("a".into(), LineageId(1), Deed::Restored(restored.clone()));
+        ancestry.note("b".into(), LineageId(1), Deed::Made(PointId(50)));
+        assert_eq!(ancestry.restored("a", LineageId(1)), Some(&restored));
+        assert_eq!(ancestry.made("a", LineageId(1)), Vec::from_iter((8..20).map(PointId)));
+        assert!(ancestry.made("a", LineageId(2)).is_empty());
+        ancestry.note("a".into(), LineageId(1), Deed::Made(PointId(20)));
+        assert_eq!(ancestry.restored("a", LineageId(1)), None);
+    }
+}

@@ -1,0 +1,140 @@
+//! Protection that was there and is gone. Plans, schedules and mirrors belong to a volume's id and to one site, so a
+//! volume that takes the place of another has none of them.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use blkrepl_core::types::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use super::services::record::short_line;
+use super::{ClusterState, VolumeRecord};
+use crate::shared::Shared;
+
+/// The most vacant places that are remembered.
+const VACANT_MAX: usize = 256;
+
+/// One kind of protection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Guard {
+    /// A plan or a timer backs the volume up.
+    Backups,
+    /// A schedule takes snapshots.
+    Schedule,
+    /// A mirror keeps a copy at another site.
+    Mirror,
+    /// Only some hosts may write.
+    Grants,
+}
+
+/// Some kinds of protection, each in words, such as "the backup plan db".
+pub type Guards = BTreeMap<Guard, String>;
+
+/// What a volume was known by.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Place {
+    Name(String),
+    Service(String),
+}
+
+/// What the cluster remembers of protection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protection {
+    /// What each volume lacks that its predecessor had, until it has that again or an operator accepts the loss.
+    pub lost: Shared<BTreeMap<VolumeId, Guards>>,
+    /// The names and services that protected volumes have left, oldest first.
+    vacant: Shared<VecDeque<(Place, Guards)>>,
+    /// The names that volumes with backups have left, oldest first.
+    #[serde(default)]
+    former_names: Shared<VecDeque<(String, VolumeId)>>,
+}
+
+impl Protection {
+    pub(super) fn is_unused(&self) -> bool {
+        self.lost.is_empty() && self.vacant.is_empty() && self.former_names.is_empty()
+    }
+
+    /// Notes that a volume with backups has been deleted or renamed.
+    pub(crate) fn free_name(&mut self, name: String, volume: VolumeId) {
+        if self.former_names.len() >= VACANT_MAX {
+            self.former_names.pop_front();
+        }
+        self.former_names.push_back((name, volume));
+    }
+
+    /// The volumes with backups that have had this name before.
+    pub fn predecessors(&self, name: &str) -> impl Iterator<Item = VolumeId> {
+        self.former_names.iter().filter(move |(former, _)| former == name).map(|(_, volume)| *volume)
+    }
+
+    /// Notes that a volume with these `guards` has left a place.
+    pub(crate) fn vacate(&mut self, place: Place, guards: Guards) {
+        self.fill(&place);
+        if !guards.is_empty() {
+            self.vacant.push_back((place, guards));
+            if self.vacant.len() > VACANT_MAX {
+                self.vacant.pop_front();
+            }
+        }
+    }
+
+    /// Notes that a place is taken, and returns what its last volume had.
+    pub(crate) fn fill(&mut self, place: &Place) -> Guards {
+        let at = self.vacant.iter().position(|(other, _)| other == place);
+        at.and_then(|at| self.vacant.remove(at)).map(|(_, guards)| guards).unwrap_or_default()
+    }
+
+    /// Notes that a volume is expected to have these `guards`.
+    pub(crate) fn expect(&mut self, volume: VolumeId, guards: Guards) {
+        if !guards.is_empty() {
+            let guards = guards.into_iter().map(|(guard, words)| (guard, short_line(&words)));
+            self.lost.entry(volume).or_default().extend(guards);
+        }
+    }
+}
+
+impl ClusterState {
+    /// What protects a volume now.
+    #[must_use]
+    pub fn guards(&self, volume: &VolumeRecord) -> Guards {
+        let planned = self.plans.by_name.iter().find_map(|(name, plan)| {
+            Some(format!("the backup plan {name} to {}", self.planned_place(plan, volume)?))
+        });
+        let timed = || {
+            let targets = self.backups.get(&volume.id)?.targets();
+            let (place, _) = targets.iter().find(|(_, target)| target.interval_s.is_some())?;
+            Some(format!("regular backups to {place}"))
+        };
+        let schedule = self.schedule_of(volume.id);
+        let all = [
+            (Guard::Backups, planned.or_else(timed)),
+            (Guard::Schedule, schedule.map(|it| format!("a snapshot schedule that keeps {}", it.keep))),
+            (Guard::Mirror, self.mirror_of(volume.id).map(|(name, _)| format!("the mirror {name}"))),
+            (Guard::Grants, volume.grants.as_ref().map(|_| "grants".into())),
+        ];
+        all.into_iter().filter_map(|(guard, words)| Some((guard, words?))).collect()
+    }
+
+    /// What a successor of this volume should have. Grants come and go with the guests that use a name.
+    pub(crate) fn bequest(&self, volume: &VolumeRecord) -> Guards {
+        let mut guards = self.protection.lost.get(&volume.id).cloned().unwrap_or_default();
+        guards.extend(self.guards(volume));
+        guards.remove(&Guard::Grants);
+        guards
+    }
+
+    /// Forgets each loss that was made good, or whose volume is gone.
+    pub(crate) fn settle_protection(&mut self) {
+        let still_lost = |(id, lost): (&VolumeId, &Guards)| {
+            let present = self.guards(self.volumes.get(id)?);
+            let mut lost = lost.clone();
+            lost.retain(|guard, _| !present.contains_key(guard));
+            (!lost.is_empty()).then_some((*id, lost))
+        };
+        let lost = BTreeMap::from_iter(self.protection.lost.iter().filter_map(still_lost));
+        if lost != *self.protection.lost {
+            *self.protection.lost = lost;
+        }
+    }
+}

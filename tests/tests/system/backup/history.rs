@@ -1,0 +1,136 @@
+//! A machine or a target goes back in time, and the other one notices.
+
+use blkrepl_tests::cluster::COMMAND_LIMIT;
+use blkrepl_tests::proc::{refused, run_ok};
+
+use super::*;
+
+/// Copies the files of `from` over those of `to`, as the restore of a disk image does.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    run_ok("cp", &[Path::new("-aT"), from, to], COMMAND_LIMIT).map(drop)
+}
+
+/// Stops all nodes, gives `work` the directory and the name of each, and starts them again.
+fn while_stopped(cluster: &mut Cluster, work: impl Fn(&Path, &str) -> Result<()>) -> Result<()> {
+    let names = Vec::from_iter(cluster.nodes()?.into_iter().map(|node| node.name));
+    cluster.kill_at_once(&names)?;
+    for node in cluster.nodes()? {
+        work(node.config.parent().context("no directory")?, &node.name)?;
+    }
+    names.iter().try_for_each(|name| cluster.restart(name))?;
+    cluster.wait_in_sync(SYNC_LIMIT).map(drop)
+}
+
+#[test]
+fn a_cluster_that_boots_from_an_older_image_destroys_no_backup_and_asks() {
+    with_backups("backup_history", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
+        let back_up =
+            |cluster: &Cluster| json(command(cluster, "n1", dir, "backup vol0 --to DIR --keep 1x1s"));
+        let go_back =
+            |cluster: &mut Cluster| while_stopped(cluster, |home, name| copy(&top.join(name), home));
+        model.change(cluster, &[(0, MIB)], &[])?;
+        back_up(cluster)?;
+        let stale = model.content.clone();
+        while_stopped(cluster, |home, name| copy(home, &top.join(name)))?;
+        model.touch(cluster)?;
+        let real = back_up(cluster)?;
+
+        go_back(cluster)?;
+        check_volume(cluster, "vol0", &stale)?;
+        let forked = back_up(cluster)?;
+        ensure!(text(&forked["text"]).contains("DOES NOT GO ON FROM"), "{forked}");
+        back_up(cluster)?;
+        ensure!(listed(dir)?.len() == 2 && listed(dir)?[0]["id"] == real["id"], "{:?}", listed(dir)?);
+        refused(
+            &finish(command(cluster, "n1", dir, "restore --from DIR --in-place"))?,
+            &["forked", file_of(&real)],
+        )?;
+        let advice = findings(cluster, &["backups_forked"])?.remove(0)["advice"].take();
+        let (choose, restore) = text(&advice).split_once(';').context("one way")?;
+        follow(cluster, restore)?;
+        check_volume(cluster, "vol0", &model.content)?;
+        findings(cluster, &[])?;
+        let next = back_up(cluster)?;
+        ensure!(items(&next["pruned"]) == [real["time"].clone()] && listed(dir)?.len() == 2, "{next}");
+
+        // The operator changes their mind, but the volume has the data of the other branch.
+        follow(cluster, choose)?;
+        let advice = findings(cluster, &["backups_forked"])?.remove(0)["advice"].take();
+        follow(cluster, text(&advice).split(';').next().unwrap_or_default())?;
+        findings(cluster, &[])?;
+        let told = json(command(cluster, "n1", dir, "restore --from DIR --as copy --dry-run"))?;
+        ensure!(told["id"] == next["id"], "{told}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rollback_or_a_lost_bookmark_asks_nothing_and_a_target_that_goes_back_is_noticed() {
+    with_backups("backup_target_back", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let mut model = Model::blank("vol0", MIB, 1);
+        must("snapshot create vol0@blank")?;
+        model.touch(cluster)?;
+        must("backup vol0 --to DIR")?;
+        copy(dir, &top.join("old"))?;
+        wait_for("the rollback", SYNC_LIMIT, || must("snapshot rollback vol0@blank --yes"))?;
+        must("backup vol0 --to DIR")?;
+        must("volume set vol0 --snapshot-space none --yes")?;
+        must("backup vol0 --to DIR")?;
+        findings(cluster, &[])?;
+
+        fs::remove_dir_all(dir).and_then(|()| fs::rename(top.join("old"), dir))?;
+        must("backup vol0 --to DIR")?;
+        follow(
+            cluster,
+            text(&findings(cluster, &["backup_damaged"])?[0]["advice"]).split(';').next().unwrap_or_default(),
+        )?;
+        findings(cluster, &[])?;
+
+        let newest = must("backup vol0 --to DIR")?;
+        copy(dir, &top.join("old"))?;
+        must(&format!("backup pin DIR {}", file_of(&newest)))?;
+        fs::remove_dir_all(dir).and_then(|()| fs::rename(top.join("old"), dir))?;
+        let next = must("backup vol0 --to DIR --keep 1x1s")?;
+        ensure!(items(&next["pruned"]).is_empty(), "a lost pin has cost a backup: {next}");
+        findings(cluster, &["backup_damaged"])?;
+        must("backup check DIR")?;
+
+        ["manifest.json", "manifest-copy.json"]
+            .iter()
+            .try_for_each(|name| fs::remove_file(dir.join(name)))?;
+        ensure!(listed(dir)?.len() == 4, "the images are ignored");
+        let next = must("backup vol0 --to DIR")?;
+        ensure!(next["volumes"][0]["base"].is_string(), "{next}");
+        findings(cluster, &[]).and_then(|_| check_no_remains(dir))
+    });
+}
+
+#[test]
+fn a_name_goes_to_another_volume_only_if_the_cluster_knows_both() {
+    with_backups("backup_names_back", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |cluster: &Cluster, line: &str| json(command(cluster, "n1", dir, line));
+        let has_forked = |cluster: &Cluster| {
+            must(cluster, "backup x --to DIR")
+                .map(|backup| text(&backup["text"]).contains("DOES NOT GO ON FROM"))
+        };
+        must(cluster, "volume create x --size 1MiB")?;
+        while_stopped(cluster, |home, name| copy(home, &top.join(name)))?;
+        for name in ["first", "second"] {
+            wait_for("the name", SYNC_LIMIT, || must(cluster, &format!("volume rename x --to {name}")))?;
+            must(cluster, "volume create x --size 1MiB")?;
+            ensure!(!has_forked(cluster)?);
+        }
+        while_stopped(cluster, |home, name| {
+            // The image may be older than the count of writes.
+            let _absent = fs::remove_file(home.join("x.writes"));
+            copy(&top.join(name), home)
+        })?;
+        ensure!(has_forked(cluster)?);
+        Ok(())
+    });
+}

@@ -1,0 +1,71 @@
+//! All copies of a volume are lost, and the advised restore brings it back.
+
+use blkrepl_tests::proc::refused;
+
+use super::*;
+
+/// The restore that `why` advises. It is the only command that `why` advises for its candidates, too.
+fn advised(cluster: &Cluster, node: &str) -> Result<String> {
+    wait_for("the advice", SYNC_LIMIT, || {
+        let why = json(command(cluster, node, cluster.dir(), "why vol0"))?;
+        ensure!(!why["nodes"].to_string().contains("--force`"), "{why}");
+        let line = text(&why["reason"]).split('`').find(|part| part.starts_with("blkrepl restore"));
+        line.map(String::from).with_context(|| why.to_string())
+    })
+}
+
+#[test]
+fn a_volume_whose_files_are_all_gone_is_restored_in_place_and_keeps_its_plan() {
+    with_backups("backup_lost_files", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.change(cluster, &[(0, MIB)], &[])?;
+        json(command(cluster, "n1", dir, "backup plan vol0 --to DIR --every 366d"))?;
+        findings(cluster, &[])?;
+        for keeps_metadata in [false, true] {
+            cluster.kill_at_once(&["n1".into(), "n2".into()])?;
+            for node in cluster.data_nodes()? {
+                let data = node.data.context("no data file")?;
+                let endings = if keeps_metadata { &["data"][..] } else { &["data", "meta", "store"] };
+                endings.iter().for_each(|ending| _ = fs::remove_file(data.with_extension(ending)));
+                cluster.restart(&node.name)?;
+            }
+            let line = advised(cluster, "n3")?;
+            let plain = shell(cluster, "n1", top, &line.replace(" --lost", ""))?;
+            if keeps_metadata {
+                refused(&plain, &["still has files", "--lost"])?;
+                shell(cluster, "n1", top, &line)?.ok()?;
+            } else {
+                plain.ok()?;
+            }
+            cluster.wait_in_sync(SYNC_LIMIT)?;
+            check_volume(cluster, "vol0", &model.content)?;
+            let count = 2 + usize::from(keeps_metadata);
+            wait_until("the next backup", SYNC_LIMIT, || listed(dir).is_ok_and(|all| all.len() == count))?;
+            findings(cluster, &[])?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_volume_whose_only_node_is_dead_is_restored_on_another_and_that_node_follows() {
+    with_backups("backup_lost_node", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
+        cluster.must("move vol0 --to n2")?;
+        cluster.must("volume remove-replica vol0 --on n1 --yes")?;
+        model.change(cluster, &[(0, MIB)], &[])?;
+        json(command(cluster, "n2", dir, "backup vol0 --to DIR"))?;
+        let good = model.content.clone();
+        model.touch(cluster)?;
+        cluster.kill("n2")?;
+        let line = advised(cluster, "n1")?;
+        refused(&shell(cluster, "n1", top, &line.replace(" --lost", ""))?, &["may have newer data on n2"])?;
+        shell(cluster, "n1", top, &line)?.ok()?;
+        check_volume(cluster, "vol0", &good)?;
+        cluster.restart("n2")?;
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        cluster.compare_replicas().and_then(|()| check_volume(cluster, "vol0", &good))
+    });
+}

@@ -1,0 +1,141 @@
+//! Plans, timers and readers in one directory leave each other alone.
+
+use blkrepl_tests::proc::refused;
+
+use super::*;
+
+fn owned(dir: &Path, owner: &str) -> Result<usize> {
+    Ok(listed(dir)?.iter().filter(|backup| backup["owner"] == owner).count())
+}
+
+#[test]
+fn a_rule_removes_only_its_owners_backups_and_a_changed_one_waits_for_a_yes() {
+    with_backups("backup_owners", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let of_plan = || owned(dir, "plan vol0");
+        must("backup plan vol0 --to DIR --keep 99x1s")?;
+        wait_until("three backups", SYNC_LIMIT, || of_plan().is_ok_and(|count| count >= 3))?;
+        must("backup plan vol0 --every 366d")?;
+        must("backup vol0 --to DIR --keep 1x1s --every 1d")?;
+        let count = of_plan()?;
+        must("backup vol0 --to DIR --keep 1x1s")?;
+        ensure!(count >= 3 && of_plan()? == count && owned(dir, "timer 1d")? == 1, "{:?}", listed(dir)?);
+        std::os::unix::fs::symlink(dir, top.join("link"))?;
+        let second = command(cluster, "n1", &top.join("link"), "backup plan other --volumes vol0 --to DIR");
+        refused(&finish(second)?, &["only one plan"])?;
+
+        for flag in [" --dry-run", ""] {
+            let told = must(&format!("backup plan vol0 --keep 1x1s{flag}"))?;
+            ensure!(text(&told["text"]).contains(&format!("REMOVES {} of", count - 1)), "{told}");
+        }
+        let advice = findings(cluster, &["backup_rule_changed"])?.remove(0)["advice"].take();
+        let (keep, remove) = text(&advice).split_once(", and").context("one way")?;
+        follow(cluster, keep)?;
+        findings(cluster, &[])?;
+        must("backup plan vol0 --keep 1x1s")?;
+        findings(cluster, &["backup_rule_changed"])?;
+        ensure!(of_plan()? == count, "backups were removed without a yes");
+        follow(cluster, remove)?;
+        findings(cluster, &[])?;
+        ensure!(of_plan()? == 1 && listed(dir)?.len() == 3, "{:?}", listed(dir)?);
+
+        let file = file_of(&must("backup list vol0")?["backups"][0]).to_owned();
+        for line in
+            ["check vol0", "pin vol0 FILE", "pin vol0 FILE --off", "choose vol0 FILE", "delete vol0 FILE"]
+        {
+            must(&format!("backup {}", line.replace("FILE", &file)))?;
+        }
+        must("restore --from vol0 --as copy").map(drop)
+    });
+}
+
+#[test]
+fn a_restore_and_a_check_neither_wait_for_a_backup_nor_hold_one_up() {
+    with_backups("backup_readers", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let line = |line: &str| command(cluster, "n1", dir, line);
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.change(cluster, &[(0, MIB)], &[])?;
+        json(line("backup vol0 --to DIR"))?;
+        let old = model.content.clone();
+        model.touch(cluster)?;
+        let backup = Held::before_copying(line("backup vol0 --to DIR --full --keep 1x1s"), top)?;
+        json(line("backup check DIR"))?;
+        let restore = Held::before_copying(line("restore --from DIR --as copy"), top)?;
+        backup.release()?;
+        ensure!(listed(dir)?.len() == 1, "the restored backup has not expired");
+        restore.release()?;
+        check_volume(cluster, "copy", &old)?;
+        json(line("backup vol0 --to DIR")).and_then(|_| check_no_remains(dir))
+    });
+}
+
+#[test]
+fn a_directory_that_hangs_holds_up_no_other_of_its_plan() {
+    with_backups("backup_rota", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("gold");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        must(&format!("volume create a --size {MIB} --label tier=gold"))?;
+        must("volume set vol0 --label tier=gold")?;
+        fs::create_dir_all(dir.join("a"))?;
+        let lock = fs::File::create(dir.join("a/lock"))?;
+        lock.lock()?;
+        must("backup plan gold --label tier=gold --to DIR --every 366d")?;
+        wait_until("a backup", SYNC_LIMIT, || listed(&dir.join("vol0")).is_ok_and(|all| !all.is_empty()))?;
+        drop(lock);
+        findings(cluster, &[])?;
+        ensure!(
+            items(&must("backup check gold")?).len() == 2
+                && items(&must("backup list gold/a")?["backups"]).len() == 1
+        );
+        refused(&finish(command(cluster, "n1", dir, "restore --from gold --as copy"))?, &["gold/a"])?;
+        must("restore --from gold --volume a --as copy")?;
+
+        must("volume rename a --to old")?;
+        must("volume rename copy --to a")?;
+        let advice = findings(cluster, &["protection_lost"])?.remove(0)["advice"].take();
+        follow(cluster, text(&advice).split(';').next().unwrap_or_default())?;
+        findings(cluster, &[]).map(drop)
+    });
+}
+
+#[test]
+fn a_command_with_more_volumes_is_another_owner_and_a_name_means_its_present_volume() {
+    with_backups("backup_groups", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let mut model = Model::blank("vol0", MIB, 1);
+        must("volume create wal --size 1MiB")?;
+        (0..3).try_for_each(|_| must("backup vol0 --to DIR --keep 99x1s").map(drop))?;
+        must("backup vol0,wal --to DIR --keep 1x1s")?;
+        ensure!(listed(dir)?.len() == 4, "{:?}", listed(dir)?);
+
+        model.touch(cluster)?;
+        must("restore --from DIR --volume vol0 --as new")?;
+        wait_for("the name", SYNC_LIMIT, || must("volume rename vol0 --to old"))?;
+        wait_for("the name", SYNC_LIMIT, || must("volume rename new --to vol0"))?;
+        must("restore --from DIR --volume vol0 --in-place")?;
+        check_volume(cluster, "old", &model.content)
+    });
+}
+
+#[test]
+fn a_plan_that_a_file_renames_does_not_take_an_empty_mount_point() {
+    with_backups("backup_renamed_plan", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let run = |line: &str| finish(command(cluster, "n1", dir, line));
+        run("backup plan vol0 --to DIR --every 366d")?.ok()?;
+        findings(cluster, &[])?;
+        fs::rename(dir, top.join("share")).and_then(|()| fs::create_dir(dir))?;
+        let file = top.join("cluster.toml");
+        fs::write(
+            &file,
+            cluster.cli("n1", &["export"])?.stdout.replace("[backup.vol0]", "[backup.nightly]"),
+        )?;
+        finish(command(cluster, "n1", &file, "apply DIR --delete --yes"))?.ok()?;
+        refused(&run("backup run nightly")?, &["lacks the plan's mark"])?;
+        fs::remove_dir(dir).and_then(|()| fs::rename(top.join("share"), dir))?;
+        run("backup run nightly")?.ok().map(drop)
+    });
+}
