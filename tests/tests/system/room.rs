@@ -1,13 +1,15 @@
 //! Work that brings a known amount of data leaves room for the volumes that are in a pool already.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::mount::{self, SmallDisk};
-use blkrepl_tests::proc::{Finished, missing, refused};
+use blkrepl_tests::proc::{Finished, missing, refused, run_ok};
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
@@ -227,5 +229,30 @@ fn restores_increments_and_backups_leave_room_and_a_new_disk_is_refilled() {
         has_finding(fleet, "replica_failed")?;
         must(fleet, &format!("{add} --replaced"))?;
         wait_for("the copy", SYNC_LIMIT, || fleet.status("n1")?.volume("source")?.all_in_sync())
+    });
+}
+
+#[test]
+fn a_dead_disk_under_an_idle_volume_is_noticed() {
+    if let Some(reason) = mount::unavailable() {
+        return skipped("room_dead_disk", &reason);
+    }
+    let scratch = scratch_dir().expect("a directory for the disk");
+    let disk =
+        SmallDisk::mount(&scratch.path().join("image"), 32 * MIB, &scratch.path().join("disk")).unwrap();
+    with_fleet("room_dead_disk", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        fleet.wait_part("n1")?;
+        fleet.join("n2", "n1", &[])?;
+        must(fleet, &format!("pool add p --on n2 --dir {}", disk.path().display()))?;
+        must(fleet, "volume create idle --size 1MiB --replicas n1,n2")?;
+        wait_for("the copy", SYNC_LIMIT, || fleet.status("n1")?.volume("idle")?.all_in_sync())?;
+        run_ok("mount", &[Path::new("-oremount,abort"), disk.path()], SYNC_LIMIT)?;
+        // The node probes its pool every 30 s.
+        wait_for("the failure", SYNC_LIMIT + Duration::from_secs(30), || {
+            ensure!(ask(fleet, "health --json")?.stdout.contains("replica_failed"));
+            Ok(())
+        })
     });
 }

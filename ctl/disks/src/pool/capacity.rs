@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -106,18 +107,22 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
             stores.get(volume).and_then(|store| taken.get(store.path.as_os_str())).copied().unwrap_or(0);
         let taken_bytes = taken.get(path.as_os_str()).map(|own| own.saturating_add(more));
         let is_missed = *is_open && taken_bytes.is_none() && !blkrepl_storage::names_device(path);
-        let deleted = is_missed
-            && fs::symlink_metadata(path).is_err_and(|why| why.kind() == std::io::ErrorKind::NotFound);
+        let deleted =
+            is_missed && fs::symlink_metadata(path).is_err_and(|why| why.kind() == ErrorKind::NotFound);
         (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes, deleted })
     };
     Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
 }
 
-/// A measured pool, without its room if it takes no write. The file system of a dead disk still tells its size.
+/// A measured pool, without its room if it takes no write. The file system of a dead disk still tells its size. A
+/// full one is not dead, and its room says that it is full.
 pub fn probed(storage: StorageView) -> StorageView {
     let is_dir = storage.pool.is_some() && storage.kind == StorageKind::Dir && storage.room.is_some();
     match is_dir.then(|| dir::write_mark(&storage.path)) {
-        Some(Err(error)) => StorageView { room: None, error: Some(error.to_string()), ..storage },
+        Some(Err(error)) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            let error = Some(dir::unwritable(&storage.path, &error).to_string());
+            StorageView { room: None, error, ..storage }
+        }
         _ => storage,
     }
 }

@@ -2,7 +2,7 @@
 //! silently end up on the file system below the mount point.
 
 use std::fs::OpenOptions;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 
 use blkrepl_api::storage::Room;
@@ -22,18 +22,19 @@ pub(super) fn mark(dir: &str) -> Result<(), FilesError> {
     if blkrepl_storage::names_device(&Path::new(dir).join(MARK)) {
         return Err(FilesError::Pool(format!("{dir} is for devices; name a volume group with --lvm")));
     }
-    check(dir).or_else(|_| write_mark(dir))
+    check(dir).or_else(|_| write_mark(dir).map_err(|error| unwritable(dir, &error)))
 }
 
 /// Writes the mark through to the disk. Only its name counts, and nodes that share a machine may write it at once.
-pub(super) fn write_mark(dir: &str) -> Result<(), FilesError> {
+pub(super) fn write_mark(dir: &str) -> io::Result<()> {
     let mark = Path::new(dir).join(MARK);
-    let write = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&mark)?;
-        file.write_all(b"blkrepl keeps replicas in this directory, as long as this file is here.\n")?;
-        file.sync_data().and_then(|()| durable::sync_directory_of(&mark))
-    };
-    write().map_err(|error| FilesError::Pool(format!("cannot write to {dir}: {error}")))
+    let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&mark)?;
+    file.write_all(b"blkrepl keeps replicas in this directory, as long as this file is here.\n")?;
+    file.sync_data().and_then(|()| durable::sync_directory_of(&mark))
+}
+
+pub(super) fn unwritable(dir: &str, error: &io::Error) -> FilesError {
+    FilesError::Pool(format!("cannot write to {dir}: {error}"))
 }
 
 /// Fails unless the directory has the mark.

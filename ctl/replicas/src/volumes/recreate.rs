@@ -123,6 +123,26 @@ impl Volumes {
         self.open_anew(id, Opening::Anew).await
     }
 
+    /// Opens the files of a running replica again, so that it fails if its disk is dead. The last replica in sync goes
+    /// on as it is.
+    pub(super) async fn try_files(self: Arc<Self>, id: VolumeId) {
+        let state = self.cluster.state();
+        let has_another =
+            |record: &&VolumeRecord| record.in_sync.iter().any(|it| it.node != self.cluster.config.id);
+        let Some(record) = state.volumes.get(&id).filter(has_another) else { return };
+        let old = self.lock().get_mut(&id).and_then(|slot| match &slot.phase {
+            SlotPhase::Running(running) if running.handle.status().failure.is_none() => {
+                Some(std::mem::replace(&mut slot.phase, SlotPhase::Opening))
+            }
+            _ => None,
+        });
+        let Some(old) = old else { return };
+        if let Err(why) = self.end_and_leave(id, &record.name, &old, "its pool takes no write").await {
+            tracing::warn!("the replica of {} in a pool that takes no write: {why}", record.name);
+        }
+        self.put_back(id, old).await;
+    }
+
     async fn open_anew(self: &Arc<Self>, id: VolumeId, how: Opening) -> Result<(), Refusal> {
         if let Some(slot) = self.lock().get_mut(&id) {
             slot.failed = None;
