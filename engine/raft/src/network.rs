@@ -95,6 +95,8 @@ struct PeerConnections {
     turn: usize,
     pause: Duration,
     retry_at: Option<Instant>,
+    /// How many connections have been made.
+    connects: u64,
     /// Why the last connect failed.
     failure: String,
     /// The last connect was refused: the node's machine is up, so another attempt is answered at once.
@@ -477,7 +479,7 @@ impl Peers {
         is_admin: bool,
     ) -> Result<(Box<dyn Stream>, String), CallError> {
         let deadline = deadlines.call;
-        let (addrs, first) = {
+        let (addrs, first, connects) = {
             let mut targets = lock(&self.inner.targets);
             let target = targets.entry(node).or_default();
             // An admin call skips the backoff after ECONNREFUSED, because the other node may just have restarted. Raft
@@ -486,7 +488,7 @@ impl Peers {
             if !skips_backoff && target.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(unreachable(node, &target.addrs.join(" or "), &target.failure));
             }
-            (target.addrs.clone(), target.turn % target.addrs.len().max(1))
+            (target.addrs.clone(), target.turn % target.addrs.len().max(1), target.connects)
         };
         let mut what = String::from("its address is not known");
         let mut was_refused = false;
@@ -504,6 +506,7 @@ impl Peers {
                     target.turn = turn;
                     target.pause = Duration::ZERO;
                     target.retry_at = None;
+                    target.connects += 1;
                     return Ok((stream, addr.clone()));
                 }
                 Ok(Err(e)) => {
@@ -518,6 +521,10 @@ impl Peers {
         }
         let mut targets = lock(&self.inner.targets);
         let target = targets.entry(node).or_default();
+        // The node has come back while this attempt waited, and a backoff would keep the next calls from it.
+        if target.connects != connects {
+            return Err(unreachable(node, &addrs.join(" or "), &what));
+        }
         target.was_refused = was_refused;
         target.pause = (target.pause * 2).clamp(BACKOFF.0, BACKOFF.1);
         // Count the backoff from the caller's deadline at the latest. An attempt that ran on in the background must not
