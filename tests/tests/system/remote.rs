@@ -33,6 +33,8 @@ fn sample(all: &Value, part: &Value, name: &str) -> Value {
             "Retention" => json!("1x1d"),
             "ServiceAction" => json!("stop"),
             "ClientRole" => json!("viewer"),
+            "Deed" => json!({"made": "0".repeat(32)}),
+            "PointId" => json!("0".repeat(32)),
             "JobState" => json!("running"),
             other => sample(all, &all["$defs"][other], name),
         };
