@@ -118,7 +118,7 @@ fn each_death_with_a_failed_replica() {
         cluster.wait_failed("n2", "vol0", &[])?;
         cluster.wait_removed("n1", &["vol0"], "n2", FAILOVER_LIMIT)?;
         let n2 = of(&forecast(cluster)?, "n2").clone();
-        ensure!(n2["may_take_over"] == false && n2["promote"] == "needs_force", "{n2}");
+        ensure!(n2["may_take_over"] == false && n2["promote"] == "refused", "{n2}");
         says(&n2["reason"], "it has failed")?;
         refused(&cluster.cli("n2", &["promote", "vol0"])?, &["--force"])?;
         for (victim, server) in [("n1", Value::Null), ("n2", json!("n1")), ("n3", json!("n1"))] {

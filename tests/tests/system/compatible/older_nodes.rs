@@ -60,7 +60,7 @@ fn what_an_older_node_cannot_keep_is_refused(release: Release) {
             let mut wrong = Vec::new();
             for (_, line) in LATER.iter().filter(|(level, _)| *level > release.level) {
                 let (_, done) = typed(line)?;
-                let names_cause = ["does not understand", "this release on every node"]
+                let names_cause = ["does not understand", "upgrade that node", "this release on every node"]
                     .iter()
                     .any(|it| done.stderr.contains(it));
                 if done.code() != 1 || !names_cause {

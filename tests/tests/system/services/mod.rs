@@ -128,7 +128,8 @@ fn a_group_moves_in_order_and_never_back() {
         }
         hosts.cluster.cli("n3", &["node", "drain", "n2"])?.ok()?;
         noted(hosts, "-web@n2 -db@n2 +db@n1 +web@n1")?;
-        refused(&hosts.cluster.cli("n3", &["node", "drain", "n1"])?, &["take over db, web"])?;
+        refused(&hosts.cluster.cli("n3", &["node", "drain", "n1"])?, &["undrain n2 first"])?;
+        refused(&hosts.cluster.cli("n3", &["node", "drain", "n1", "--force"])?, &["take over db, web"])?;
         for node in ["n1", "n2"] {
             hosts.cluster.cli("n3", &["node", "undrain", node])?.ok()?;
         }
