@@ -352,6 +352,7 @@ impl Round<'_> {
         !is_rebuild
             && !is_named
             && self.is_well(volume, from)
+            && (volume.member(to).is_none() || self.may_lose(volume, to))
             && volume.primary.is_some_and(|primary| primary.node != to)
             && volume.nodes().all(|node| node == from || !self.state.does_full_part(node))
     }

@@ -128,7 +128,7 @@ mod tests {
     fn the_seeds_that_once_failed_are_clean() {
         for seed in [
             277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616, 9_702_194,
-            9_710_919, 11_004_448,
+            9_710_919, 11_004_448, 12_001_949, 12_002_035,
         ] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }
