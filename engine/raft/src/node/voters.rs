@@ -160,13 +160,16 @@ fn wanted_voters(
         (!seen.answers, fails_alone(node), !seen.leads, !is_witness(node), !votes(node), node.id)
     });
     able.iter().find(|node| !state.only_votes(node.id))?;
+    // If the group shrinks, a node that has just died gives its vote up first. A sole voter is not chosen so fast.
+    let shrinks = (2..voters.len()).contains(&count);
+    let is_gone = |node: NodeId| !seen(node).answers || shrinks && !seen(node).is_here;
     let mut wanted = BTreeSet::new();
     while wanted.len() < count {
         let left = able.iter().map(|node| node.id).filter(|node| !wanted.contains(&node.0));
         // First choose two nodes that can lead: a leader and its successor.
         let next = left.min_by_key(|node| {
             let mates = state.zone_mates(*node, wanted.iter().copied().map(NodeId));
-            (wanted.len() < 2 && state.only_votes(*node), !seen(*node).answers, mates)
+            (wanted.len() < 2 && state.only_votes(*node), is_gone(*node), mates)
         });
         wanted.insert(next?.0);
     }
@@ -235,6 +238,23 @@ mod tests {
         let mut old = state(4);
         old.level = Level::TENURES;
         assert_eq!(wanted(&old, &[1, 2, 3], &[], &[]), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn a_node_that_has_just_died_keeps_its_vote_only_while_the_group_stays_as_it_is() {
+        let seen = |node: NodeId| VoterCandidate {
+            follows: true,
+            answers: true,
+            is_here: node.0 != 2,
+            leads: false,
+        };
+        let wanted = |state: &ClusterState, voters: &[u64]| {
+            Vec::from_iter(wanted_voters(state, &voters.iter().copied().collect(), |_| false, seen).unwrap())
+        };
+        assert_eq!(wanted(&state(4), &[1, 2, 3]), [1, 2, 3]);
+        let mut five = state(5);
+        five.duties.insert(NodeId(5), Duty::Leaving);
+        assert_eq!(wanted(&five, &[1, 2, 3, 4, 5]), [1, 3, 4]);
     }
 
     #[test]
