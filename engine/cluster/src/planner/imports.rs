@@ -68,8 +68,9 @@ impl Round<'_> {
                 && later().all(|other| !other.volumes.contains(name))
         };
         let Some(name) = import.volumes.iter().find(is_held) else { return Verdict::Done };
-        let text =
-            format!("its command is silent, and still holds the unfinished volume {name}; resume or kill it");
+        let text = format!(
+            "its command is silent, and still holds the unfinished volume {name}; resume it, or else repeat it"
+        );
         Verdict::Held(Refusal::failed(text).into())
     }
 }

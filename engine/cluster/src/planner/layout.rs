@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use super::facts::{Facts, Place};
-use super::ledger::{Ledger, Origin, Size, whole_size};
+use super::ledger::{Ledger, Origin, Size, Unfit, whole_size};
 use super::memory::Memory;
 use super::place::{Demand, PoolChoice, place};
 use crate::refusal::Refusal;
@@ -222,10 +222,9 @@ impl<'a> Layout<'a> {
     }
 
     fn spread(&mut self, volume: &VolumeRecord) {
-        let risk = FindingKey { kind: FindingKind::OneZone, subject: Subject::Volume(volume.id) };
         if self.spared.contains(&volume.id)
             || self.state.zones.is_empty()
-            || self.state.findings.accepted.contains(&risk)
+            || may_share_zone(self.state, volume)
         {
             return;
         }
@@ -304,6 +303,7 @@ impl<'a> Layout<'a> {
                 && self.mates(*id, from.0, to.0) <= self.mates(*id, from.0, from.0)
                 && has_room(Size::of(volume, self.facts))
                 && state.node_of_writer(volume) != Some(from.0)
+                && !(volume.follows_writer && self.primaries.get(id) == Some(&from.0))
                 && !self.memory.is_barred(*id, to.0, self.now)
         };
         // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
@@ -315,6 +315,24 @@ impl<'a> Layout<'a> {
         let heavier = content.range(ideal..).take_while(is_light_enough).find(|(_, id)| may_move(id));
         let miss = |(weight, _): &&(u64, VolumeId)| weight.abs_diff(ideal.0);
         lighter.into_iter().chain(heavier).min_by_key(miss).map(|(_, id)| &state.volumes[id])
+    }
+
+    /// Why data nodes that answer can take no replica in a pool.
+    pub(super) fn unusable(&self) -> Vec<Refusal> {
+        let state = self.state;
+        let has_pools = state.nodes.keys().any(|node| state.pools.of(*node).next().is_some());
+        let mut found = Vec::new();
+        for &node in self.ledger.nodes.keys().filter(|node| state.does_full_part(**node)) {
+            if has_pools && state.pools.of(node).next().is_none() {
+                found.push(Refusal::failed(format!("{} has no pool", state.node_label(node))));
+            }
+            for (pool, _) in state.pools.of(node) {
+                if let Err(unfit @ Unfit::Unusable(_)) = self.ledger.usable(node, Some(pool)) {
+                    found.push(self.ledger.explain(node, Some(pool), unfit));
+                }
+            }
+        }
+        found
     }
 
     /// The fullest and the emptiest place of each pool that is not even, each with its share.
@@ -350,6 +368,12 @@ fn without_detours(moves: Vec<Move>) -> Vec<Move> {
         }
     }
     direct
+}
+
+/// True if an operator has accepted that a volume lies in one zone.
+pub(super) fn may_share_zone(state: &ClusterState, volume: &VolumeRecord) -> bool {
+    let risk = FindingKey { kind: FindingKind::OneZone, subject: Subject::Volume(volume.id) };
+    state.findings.accepted.contains(&risk)
 }
 
 /// True if a replica lies on a file or disk that an operator has provided. It moves only when its node is emptied.

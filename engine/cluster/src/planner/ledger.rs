@@ -8,6 +8,7 @@ use blkrepl_core::types::NodeId;
 use super::facts::{Facts, Rooms};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::findings::{FindingKey, FindingKind, Subject};
+use crate::state::jobs::Heir;
 use crate::state::pools::{Backing, Location};
 use crate::state::{ClusterState, Duty, NodeKind, VolumeRecord};
 
@@ -20,6 +21,24 @@ pub fn reserve(size: u64) -> u64 {
 /// What a replica takes when all its blocks and its snapshot space are written.
 pub(super) fn whole_size(volume: &VolumeRecord) -> u64 {
     volume.geometry.size().saturating_add(volume.geometry.store_size())
+}
+
+/// The volumes that the `heir` of a node has yet to get, each with its pool there. Those for named disks are left out.
+pub(super) fn inheritance<'s>(
+    state: &'s ClusterState,
+    node: NodeId,
+    heir: &'s Heir,
+) -> impl Iterator<Item = (&'s VolumeRecord, Option<&'s str>)> {
+    let is_due = move |volume: &&VolumeRecord| {
+        volume.replica(node).is_some()
+            && volume.replica(heir.node).is_none()
+            && heir.disks.iter().all(|(id, _)| *id != volume.id)
+    };
+    state.volumes.values().filter(is_due).map(move |volume| {
+        let used = Vec::from_iter(volume.nodes().filter_map(|node| state.pool_of(volume, node)));
+        let pool = state.pools.choose((heir.node, ""), heir.pool.as_deref(), &used).ok().flatten();
+        (volume, if heir.as_file { None } else { pool.map(|(pool, _)| pool.as_str()) })
+    })
 }
 
 /// The bytes of a replica.
@@ -180,6 +199,13 @@ impl<'a> Ledger<'a> {
                 {
                     account.booked += i128::from(volume.geometry.size());
                 }
+            }
+        }
+        // The job that replaces a node does not ask for room, so no other work may take that room first [L2].
+        for (_, removal) in state.jobs.removals() {
+            let Some(heir) = &removal.heir else { continue };
+            for (volume, pool) in inheritance(state, removal.node, heir) {
+                ledger.book(heir.node, pool, Size { data: 0, ..Size::of(volume, &Facts::default()) });
             }
         }
         ledger

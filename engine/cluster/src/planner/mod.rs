@@ -84,6 +84,8 @@ struct Work {
     progress: Progress,
     /// When the progress has last changed.
     changed: Duration,
+    /// The fewest parts that were left since the job has last waited for something under way.
+    least_left: Option<usize>,
     /// While the job is held up: since when, and when it tries again.
     held: Option<(Duration, Duration)>,
 }
@@ -213,17 +215,21 @@ impl Work {
         let now = round.now;
         let old = &self.progress;
         let mut new = Progress { left, ..Progress::default() };
+        // Volumes that fail in turn make the count go up and down, which is no progress.
+        let least = self.least_left.unwrap_or(old.left);
         match verdict {
-            Verdict::Acts(_) if (self.held.is_some() || old.is_stalled) && left >= old.left => return,
+            Verdict::Acts(_) if (self.held.is_some() || old.is_stalled) && left >= least => return,
             // Nothing is counted while the job waits for facts.
             Verdict::Acts(_) if round.lacks.all_volumes && !old.text.is_empty() => return,
             Verdict::Done => return,
             Verdict::Acts(text) => {
                 self.held = None;
+                self.least_left = Some(left);
                 new.text = text;
             }
             Verdict::Awaits(text, awaited) => {
                 self.held = None;
+                self.least_left = None;
                 new.is_stalled = match awaited {
                     Some(Awaited::Replica(volume, node)) => round.memory.is_stalled(volume, node),
                     // A clone that makes no progress is given up by its primary.

@@ -82,7 +82,7 @@ impl<'a> Round<'a> {
             match stand {
                 _ if !counts => {}
                 Stand::Awaits(node) if self.condition(volume, *node) == Some(&Condition::Away) => {
-                    let text = format!("{}. The move then ends by itself", self.words(volume, stand));
+                    let text = format!("{}, or drain it to give that copy up", self.words(volume, stand));
                     stands.push((volume, Stand::Held(RefusalKind::NotInSync.with(text).into())));
                 }
                 _ => stands.push((volume, stand.clone())),

@@ -48,8 +48,10 @@ impl Round<'_> {
         let mut stands = Vec::new();
         let mut stuck = Vec::new();
         for volume in here {
-            // Never move to another drained node: the two would pass the volume back and forth.
-            let may_serve = |other: &NodeId| *other != node && state.does_full_part(*other);
+            // Never move to a node that is drained or being removed: the two would pass the volume back and forth.
+            let may_serve = |other: &NodeId| {
+                *other != node && state.does_full_part(*other) && self.removal_of(*other).is_none()
+            };
             // The replica of an idle volume counts as in sync for some seconds after its node has died.
             let mut successors = state.successors(volume, node).into_iter().map(|member| member.node);
             let successor = successors.find(|other| may_serve(other) && self.facts.answering.contains(other));

@@ -7,7 +7,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use super::facts::{Facts, Rooms};
-use super::layout::{Homeless, Layout, Move};
+use super::layout::{Homeless, Layout, Move, has_own_disk, may_share_zone};
 use super::ledger::Ledger;
 use super::memory::{Memory, Subject};
 use super::primaries::even_primaries;
@@ -65,14 +65,28 @@ impl Outlook {
             }
             layout.nodes_of(volume.id).map(|node| state.zone_of(node)).collect()
         };
-        let is_narrow =
-            |volume: &&VolumeRecord| layout.nodes_of(volume.id).count() > 1 && zones(volume).len() == 1;
-        let narrow = names(state.volumes.values().filter(is_narrow));
-        if !narrow.is_empty() && !state.nodes_by_zone().is_empty() {
-            outlook.warnings.push(format!(
-                "in one zone: {narrow}. `blkrepl rebalance` spreads them, if a data node in another zone has \
-                 their pool and room, and is not drained"
-            ));
+        let is_narrow = |volume: &&VolumeRecord| {
+            layout.nodes_of(volume.id).count() > 1
+                && zones(volume).len() == 1
+                && !may_share_zone(state, volume)
+        };
+        let is_fixed =
+            |volume: &&VolumeRecord| volume.nodes().all(|node| has_own_disk(state, facts, volume, node));
+        let (fixed, narrow): (Vec<_>, Vec<_>) = state.volumes.values().filter(is_narrow).partition(is_fixed);
+        let ways = [
+            (
+                narrow,
+                "A rebalance needs a data node in another zone that has their pool and room, and is not drained",
+            ),
+            (
+                fixed,
+                "No rebalance moves them, because they have disks of their own; use `blkrepl volume add-replica` and \
+                 `remove-replica`",
+            ),
+        ];
+        let has_zones = !state.nodes_by_zone().is_empty();
+        for (volumes, way) in ways.into_iter().filter(|(volumes, _)| has_zones && !volumes.is_empty()) {
+            outlook.warnings.push(format!("in one zone: {}. {way}", names(volumes.into_iter())));
         }
         Ok(Self { moves: layout.moves, ..outlook })
     }
@@ -101,6 +115,10 @@ impl Outlook {
                     "left out until its `blkrepl pool add` is repeated, because emptied: {}",
                     listed(&emptied)
                 ));
+            }
+            let unusable = layout.unusable();
+            if !unusable.is_empty() {
+                self.warnings.push(format!("some places get no replica from a pool{}", reasons(&unusable)));
             }
             layout.even_out();
             for [(fullest, high), (emptiest, low)] in layout.uneven() {

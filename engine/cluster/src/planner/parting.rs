@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blkrepl_core::types::NodeId;
 
 use super::facts::{Facts, Rooms};
-use super::ledger::{Ledger, Origin, Size, Unfit};
+use super::ledger::{Ledger, Origin, Size, Unfit, inheritance};
 use super::outlook::reasons;
 use super::place::{Demand, place};
 use super::repair::pool_for;
@@ -72,18 +72,13 @@ pub fn check_heir_room(
 ) -> Result<Option<String>, Refusal> {
     let before = Ledger::with_copies(state, rooms, facts);
     let mut ledger = before.clone();
-    let name = state.node_label(heir.node);
+    // The job has begun, and its room is counted.
+    if before.heirs.contains(&(node, heir.node)) {
+        return Ok(None);
+    }
     let mut warning = None;
-    let is_due =
-        |volume: &&VolumeRecord| volume.replica(node).is_some() && volume.replica(heir.node).is_none();
-    for volume in state.volumes.values().filter(is_due) {
-        let used = Vec::from_iter(volume.nodes().filter_map(|node| state.pool_of(volume, node)));
-        let pool = state.pools.choose((heir.node, &name), heir.pool.as_deref(), &used).ok().flatten();
-        let pool = if heir.as_file { None } else { pool.map(|(pool, _)| pool.as_str()) };
-        // A replica that lies in no pool may have its path in node.toml, on a disk of which nothing is known here.
-        if pool.is_none() || heir.disks.iter().any(|(id, _)| *id == volume.id) {
-            continue;
-        }
+    // A replica that lies in no pool may have its path in node.toml, on a disk of which nothing is known here.
+    for (volume, pool) in inheritance(state, node, heir).filter(|(_, pool)| pool.is_some()) {
         let size = Size::of(volume, facts);
         let has_data = facts.volumes.get(&volume.id).is_some_and(|facts| facts.data.is_some());
         let size = Size { data: if has_data { size.data } else { 0 }, ..size };
@@ -102,9 +97,7 @@ pub fn check_heir_room(
                     RefusalKind::NoRoom.with(format!("{why}. Nothing was changed; --no-room-check risks it"))
                 );
             }
-            Err(unfit @ Unfit::Unusable(_)) if pool.is_some() => {
-                return Err(ledger.explain(heir.node, pool, unfit));
-            }
+            Err(unfit @ Unfit::Unusable(_)) => return Err(ledger.explain(heir.node, pool, unfit)),
             _ => {}
         }
         ledger.book(heir.node, pool, size);

@@ -10,7 +10,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use super::facts::Condition;
-use super::layout::has_own_disk;
+use super::layout::{has_own_disk, may_share_zone};
 use super::ledger::Size;
 use super::memory::{Obstacle, Subject};
 use super::outlook::reasons;
@@ -65,6 +65,7 @@ impl<'a> Inspector<'a> {
         volume.relocation.is_some()
             || volume.wish.as_ref().is_some_and(|wish| volume.replicas.len() < wish.copies)
             || volume.in_sync.len() < volume.replicas.len() && state.pools.rebuilds.contains_key(&volume.id)
+            || volume.in_sync.len() < volume.replicas.len() && unfinished_copy(volume).is_some()
             || self.crowded(volume).next().is_some()
     }
 
@@ -84,9 +85,17 @@ impl<'a> Inspector<'a> {
             mates > 0
                 && volume.primary.is_some_and(|primary| primary.node != node)
                 && state.is_settled(volume)
+                && !may_share_zone(state, volume)
                 && self.zones.iter().any(has_fewer)
         })
     }
+}
+
+/// A replica that has never been in sync, on a node that no operator has named. Another node will do as well.
+fn unfinished_copy(volume: &VolumeRecord) -> Option<NodeId> {
+    let wish = volume.wish.as_ref().filter(|wish| volume.replicas.len() <= wish.copies)?;
+    let new = volume.replicas.iter().filter(|replica| replica.last_member.is_none());
+    new.map(|replica| replica.node).find(|node| volume.member(*node).is_none() && !wish.nodes.contains(node))
 }
 
 /// The pool in which the cluster puts a new replica of a volume.
@@ -152,7 +161,7 @@ impl Round<'_> {
     }
 
     /// The removal of a node that a job is working on.
-    fn removal_of(&self, node: NodeId) -> Option<&Removal> {
+    pub(super) fn removal_of(&self, node: NodeId) -> Option<&Removal> {
         self.state.jobs.removals().map(|(_, removal)| removal).find(|removal| removal.node == node)
     }
 
@@ -215,6 +224,12 @@ impl Round<'_> {
             has_own_disk(self.state, self.facts, volume, *node)
                 || self.state.node_of_writer(volume) == Some(*node)
         };
+        if let Some(node) =
+            unfinished_copy(volume).filter(|node| !is_bound(node) && self.removal_of(*node).is_none())
+            && self.gives_up(volume, node)
+        {
+            return Some(self.add(volume, &[Purpose::Move(node)]));
+        }
         let has_moves = self.state.jobs.moving().any(|job| !matches!(job.order.task, Task::Drain(_)));
         let moves =
             Vec::from_iter(inspector.crowded(volume).filter(|node| !is_bound(node)).map(Purpose::Move));
@@ -267,9 +282,12 @@ impl Round<'_> {
             )));
         }
         let demand = Demand::of_cluster(size, pool, volume.nodes(), leaving, failures);
-        // Outside a job, a replica moves only to a better zone.
-        let crowded =
-            leaving.filter(|node| matches!(purpose, Purpose::Move(_)) && self.removal_of(*node).is_none());
+        // Outside a job, a replica in sync moves only to a better zone.
+        let crowded = leaving.filter(|node| {
+            matches!(purpose, Purpose::Move(_))
+                && self.removal_of(*node).is_none()
+                && volume.member(*node).is_some()
+        });
         let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
         if !self.may_step(volume) {
             return looks;
@@ -286,8 +304,8 @@ impl Round<'_> {
                         state.node_label(lost)
                     )
                 }
-                Purpose::Missing => "no other data node can take a replica".into(),
-                _ => "no node of another zone can take a replica".into(),
+                _ if crowded.is_some() => "no node of another zone can take a replica".into(),
+                _ => "no other data node can take a replica".into(),
             };
             return Stand::Held(Refusal::failed(what + &reasons(&choice.unfit)).into());
         };
@@ -371,25 +389,31 @@ impl Round<'_> {
 
     /// Waits for the new replica of a replacement, or gives it up and remembers its node.
     fn await_new(&mut self, volume: &VolumeRecord, Replacement { from, to, .. }: Replacement) -> Stand {
-        let [name, node] = [volume.name.clone(), self.state.node_label(to)];
-        let failure = match self.condition(volume, to) {
-            Some(Condition::Failed(why)) => Some(why),
-            _ => None,
-        };
         // The operator has chosen that node, so there is no other to try.
         if self.removal_of(from).and_then(|removal| removal.heir.as_ref()).is_some_and(|heir| heir.node == to)
         {
             return self.await_named(volume, to);
         }
+        if self.gives_up(volume, to) { self.remove(volume, to, true) } else { Stand::Awaits(to) }
+    }
+
+    /// True if the copy to a node has failed or makes no progress, which is then held against that node. Also true if
+    /// the node is away, and an operator has drained it.
+    fn gives_up(&mut self, volume: &VolumeRecord, to: NodeId) -> bool {
+        let failure = match self.condition(volume, to) {
+            Some(Condition::Away) if !self.state.does_full_part(to) => return true,
+            Some(Condition::Failed(why)) => Some(why),
+            _ => None,
+        };
         let timeout = self.restore_after(volume).unwrap_or(PROGRESS_TIMEOUT);
         let timeout = if failure.is_some() { timeout.min(FAILURE_TIMEOUT) } else { timeout };
         if !self.is_overdue(volume, to, timeout) {
-            return Stand::Awaits(to);
+            return false;
         }
         let why = failure.map_or_else(|| "has made no progress".into(), |why| format!("has failed: {why}"));
-        let obstacle = Obstacle::from(Refusal::failed(format!("the copy of {name} to {node} {why}")));
-        self.memory.blame(volume.id, to, obstacle, self.now);
-        self.remove(volume, to, true)
+        let text = format!("the copy of {} to {} {why}", volume.name, self.state.node_label(to));
+        self.memory.blame(volume.id, to, Refusal::failed(text).into(), self.now);
+        true
     }
 
     /// Waits for a new replica on a node that an operator has named.

@@ -123,12 +123,15 @@ mod tests {
     /// - a step that a new limit had overtaken;
     /// - a move that was dropped, although a later one would have freed its room;
     /// - a crowded zone whose nodes were all drained;
-    /// - a copy that one job began and another one undid, for ever.
+    /// - a copy that one job began and another one undid, for ever;
+    /// - a rebalance that took the room which an heir needed;
+    /// - a drain and a removal that passed a primary back and forth;
+    /// - two volumes that failed in turn, and so hid that their job was stuck.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
         for seed in [
             277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616, 9_702_194,
-            9_710_919, 11_004_448, 12_001_949, 12_002_035,
+            9_710_919, 11_004_448, 12_001_949, 12_002_035, 13_000_718, 14_008_592, 14_018_252,
         ] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }

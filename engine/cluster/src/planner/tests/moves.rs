@@ -388,6 +388,21 @@ fn an_heir_may_be_overbooked_only_if_it_has_no_volume_of_its_own() {
 }
 
 #[test]
+fn the_room_that_an_heir_needs_is_promised() {
+    let mut b = Bench::new("aa", [(150, vec![0])]);
+    b.sizes.insert((node(1), None), 200 * MIB);
+    let has_room = |b: &Bench| {
+        let rooms = b.facts().rooms.unwrap();
+        let size = Size { volume: 100 * MIB, whole: 100 * MIB, data: 0 };
+        Ledger::new(&b.c.state, &rooms).check(node(1), None, size, Origin::Cluster).is_ok()
+    };
+    assert!(has_room(&b));
+    let heir = Some(Heir { node: node(1), as_file: false, pool: None, disks: Vec::new() });
+    b.begin(Task::Remove(Removal { node: node(0), is_lost: false, discards_differing: false, heir }));
+    assert!(!has_room(&b));
+}
+
+#[test]
 fn a_second_outage_gets_the_full_time() {
     let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
     b.restore_after(60);
@@ -427,4 +442,53 @@ fn a_rebalance_moves_nothing_into_the_fuller_of_two_thin_pools() {
         foresee(&state, &REBALANCE, &facts, facts.rooms.as_ref().unwrap()).unwrap().moves.len()
     };
     assert_eq!((moves(80), moves(20)), (2, 0));
+}
+
+#[test]
+fn a_missing_copy_that_fails_goes_to_another_node() {
+    let mut b = Bench::new("aaa", [(8, vec![0])]);
+    b.ill.insert(node(1), Condition::Failed("its disk is dead".into()));
+    b.sizes.insert((node(2), None), 1 << 30);
+    b.wish(2, None);
+    b.run(60);
+    assert_eq!(Vec::from_iter(b.added.iter().map(|new| new.node)), [node(1), node(2)]);
+    assert_eq!((b.members(), b.volume().replicas.len()), (vec![0, 2], 2));
+    assert_eq!(b.c.state.wish(b.volume()).copies, 2);
+}
+
+#[test]
+fn a_copy_to_a_dead_node_is_given_up_when_that_node_is_drained() {
+    let mut b = Bench::new("aaaa", [(8, vec![0, 1])]);
+    b.sizes.insert((node(3), None), 1 << 30);
+    b.ill.insert(node(2), Condition::Queued);
+    b.begin(Task::EmptyNode { node: node(1), into: None });
+    b.run(5);
+    b.ill.insert(node(2), Condition::Away);
+    b.run(20);
+    assert!(b.volume().replica(node(2)).is_some());
+    b.c.must(ClusterOp::SetDuty { node: node(2), duty: Some(crate::Duty::Drained) });
+    b.run(20);
+    assert_eq!((b.members(), b.volume().replicas.len()), (vec![0, 3], 2));
+}
+
+#[test]
+fn a_rebalance_names_the_node_that_lacks_the_pool() {
+    let mut b = Bench::new("aaa", []);
+    b.add_pool("p", &[0, 1]);
+    let warnings = b.foresee(&Task::Rebalance { only_primaries: false }).warnings;
+    assert!(warnings.iter().any(|it| it.ends_with("n12 has no pool")), "{warnings:?}");
+}
+
+#[test]
+fn a_volume_stays_in_one_zone_if_an_operator_has_accepted_that() {
+    use crate::state::findings::{FindingKey, FindingKind, Subject};
+    let mut b = Bench::new("aab", [(8, vec![0, 1])]);
+    b.c.state
+        .findings
+        .accepted
+        .insert(FindingKey { kind: FindingKind::OneZone, subject: Subject::Volume(V) });
+    b.wish(2, None);
+    b.run(30);
+    assert_eq!(b.members(), [0, 1]);
+    assert!(!b.foresee(&Task::Rebalance { only_primaries: true }).warnings.concat().contains("one zone"));
 }
