@@ -294,6 +294,7 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).await_stores());
     tasks.spawn(Arc::clone(volumes).follow_locations());
     tasks.spawn(Arc::clone(volumes).follow_capacity());
+    tasks.spawn(Arc::clone(volumes).follow_disks());
     tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));
     tasks.spawn(reservation::sweep(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));

@@ -233,26 +233,48 @@ fn restores_increments_and_backups_leave_room_and_a_new_disk_is_refilled() {
 }
 
 #[test]
-fn a_dead_disk_under_an_idle_volume_is_noticed() {
+fn a_disk_that_dies_or_hangs_under_an_idle_volume_is_noticed() {
     if let Some(reason) = mount::unavailable() {
         return skipped("room_dead_disk", &reason);
     }
-    let scratch = scratch_dir().expect("a directory for the disk");
-    let disk =
-        SmallDisk::mount(&scratch.path().join("image"), 32 * MIB, &scratch.path().join("disk")).unwrap();
+    let scratch = scratch_dir().expect("a directory for the disks");
+    let names = ["pooled", "plain", "hung"];
+    let [pooled, plain, hung] = names.map(|name| {
+        let dir = scratch.path().join(name);
+        SmallDisk::mount(&dir.with_extension("image"), 32 * MIB, &dir).unwrap()
+    });
     with_fleet("room_dead_disk", |fleet| {
         fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
         fleet.serve("n1")?;
         fleet.wait_part("n1")?;
         fleet.join("n2", "n1", &[])?;
-        must(fleet, &format!("pool add p --on n2 --dir {}", disk.path().display()))?;
-        must(fleet, "volume create idle --size 1MiB --replicas n1,n2")?;
-        wait_for("the copy", SYNC_LIMIT, || fleet.status("n1")?.volume("idle")?.all_in_sync())?;
-        run_ok("mount", &[Path::new("-oremount,abort"), disk.path()], SYNC_LIMIT)?;
-        // The node probes its pool every 30 s.
-        wait_for("the failure", SYNC_LIMIT + Duration::from_secs(30), || {
-            ensure!(ask(fleet, "health --json")?.stdout.contains("replica_failed"));
+        for (name, disk) in [("pooled", &pooled), ("hung", &hung)] {
+            must(fleet, &format!("pool add {name} --on n2 --dir {}", disk.path().display()))?;
+            must(fleet, &format!("volume create {name} --size 1MiB --replicas n1"))?;
+            must(fleet, &format!("volume add-replica {name} --on n2 --pool {name}"))?;
+        }
+        let file = plain.path().join("plain");
+        must(
+            fleet,
+            &format!("volume create plain --size 1MiB --replicas n1,n2 --disk n2:{}", file.display()),
+        )?;
+        let are_in_sync = |wanted: bool| {
+            let status = fleet.status("n1")?;
+            for name in names {
+                ensure!(status.volume(name)?.all_in_sync().is_ok() == wanted, "{name}");
+            }
             Ok(())
-        })
+        };
+        wait_for("the copies", SYNC_LIMIT, || are_in_sync(true))?;
+        for disk in [&pooled, &plain] {
+            run_ok("mount", &[Path::new("-oremount,abort"), disk.path()], SYNC_LIMIT)?;
+        }
+        run_ok("fsfreeze", &[Path::new("-f"), hung.path()], SYNC_LIMIT)?;
+        // The node probes its disks every 30 s, and gives a probe as long.
+        let noticed = wait_for("the failures", SYNC_LIMIT + Duration::from_secs(70), || are_in_sync(false));
+        run_ok("fsfreeze", &[Path::new("-u"), hung.path()], SYNC_LIMIT)?;
+        noticed?;
+        ensure!(ask(fleet, "health --json")?.stdout.contains("replica_failed"));
+        wait_for("the disk that has hung", SYNC_LIMIT, || fleet.status("n1")?.volume("hung")?.all_in_sync())
     });
 }

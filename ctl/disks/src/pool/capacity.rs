@@ -13,7 +13,7 @@ use blkrepl_cluster::pools::Backing;
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
-use super::{dir, lvm};
+use super::{dir, lvm, probe};
 use crate::error::FilesError;
 
 /// A node's storage, and the places of its replicas.
@@ -114,15 +114,11 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
     Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
 }
 
-/// A measured pool, without its room if it takes no write. The file system of a dead disk still tells its size. A
-/// full one is not dead, and its room says that it is full.
+/// A measured pool, without its room if it takes no write.
 pub fn probed(storage: StorageView) -> StorageView {
     let is_dir = storage.pool.is_some() && storage.kind == StorageKind::Dir && storage.room.is_some();
-    match is_dir.then(|| dir::write_mark(&storage.path)) {
-        Some(Err(error)) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            let error = Some(dir::unwritable(&storage.path, &error).to_string());
-            StorageView { room: None, error, ..storage }
-        }
+    match is_dir.then(|| probe::write(&storage.path)) {
+        Some(Err(error)) => StorageView { room: None, error: Some(error.to_string()), ..storage },
         _ => storage,
     }
 }

@@ -8,6 +8,7 @@ pub mod capacity;
 mod dir;
 mod lvm;
 mod lvm_settings;
+pub mod probe;
 mod store;
 
 use std::fs::{self, File};

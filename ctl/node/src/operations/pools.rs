@@ -204,10 +204,10 @@ impl Handler<calls::AcceptPool> for Operations {
     }
 }
 
-/// Recreates the failed replicas whose files are gone with a pool's former disk. A resync then fills them.
+/// Recreates the replicas whose files are gone with a pool's former disk. A resync then fills them.
 async fn refill(ops: Arc<Operations>, backing: Backing) {
     let state = ops.state();
-    for volume in state.volumes.values().filter(|volume| ops.volumes.failure(volume.id).is_some()) {
+    for volume in state.volumes.values() {
         let location = state.pools.location(volume.id, ops.config.id);
         if !matches!(location, Some(Location::Pool { backing: its, .. }) if *its == backing) {
             continue;
@@ -217,6 +217,12 @@ async fn refill(ops: Arc<Operations>, backing: Backing) {
         let is_gone = task::spawn_blocking(move || data.try_exists().is_ok_and(|exists| !exists))
             .await
             .unwrap_or(false);
+        // A replica that runs may still have the former disk open.
+        let is_due =
+            ops.volumes.failure(volume.id).is_some() || is_gone && ops.volumes.handle(volume.id).is_some();
+        if !is_due {
+            continue;
+        }
         let old_copy = if is_gone { OldCopy::Discarded } else { OldCopy::Lost };
         if let Err(why) = ops.volumes.recreate(volume.id, old_copy).await {
             tracing::warn!("the replica of {} in the replaced pool stays failed: {why}", volume.name);

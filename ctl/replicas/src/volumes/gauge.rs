@@ -1,13 +1,12 @@
 //! Measures this node's capacity in the background. `status` and the metrics read the last result, so they never wait
 //! for a disk or for LVM.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use blkrepl_api::storage::StorageView;
 use blkrepl_cluster::NodeKind;
 use blkrepl_cluster::pools::Backing;
-use blkrepl_core::types::VolumeId;
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
 use blkrepl_host::sync::lock;
@@ -16,25 +15,23 @@ use blkrepl_storage::StoreBacking;
 use tokio::sync::Notify;
 
 use super::Volumes;
+use super::probes::Probes;
 
 /// Interval between two measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// The same on a node with a pool on LVM, whose commands read all disks.
 const LVM_MEASURE_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between two writes that probe a pool.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The least pause between two measurements in the background, so that a burst of changes causes few.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The last measurement of this node's capacity.
 #[derive(Default)]
 pub(super) struct Gauge {
-    last: Mutex<Capacity>,
+    pub(super) last: Mutex<Capacity>,
     /// Held during a measurement, so that a hung disk ties up only one thread.
     turn: Arc<tokio::sync::Mutex<()>>,
     changed: Notify,
-    /// When each pool has last taken a write.
-    probed: Mutex<BTreeMap<Option<String>, Instant>>,
+    pub(super) probes: Mutex<Probes>,
 }
 
 impl Gauge {
@@ -43,32 +40,29 @@ impl Gauge {
         self.changed.notify_one();
     }
 
-    /// Takes the room from the pools that take no write, because no idle replica would tell that its disk is dead.
-    /// Returns the volumes in the pools that took the write before.
-    fn probe(&self, measured: &mut Capacity) -> Vec<VolumeId> {
-        let mut probed = std::mem::take(&mut *lock(&self.probed));
-        let mut died = BTreeSet::new();
-        for storage in measured.storage.iter_mut().filter(|storage| storage.room.is_some()) {
-            let last = probed.get(&storage.pool).copied();
-            if last.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
-                continue;
-            }
-            *storage = capacity::probed(storage.clone());
-            if storage.room.is_some() {
-                probed.insert(storage.pool.clone(), Instant::now());
-            } else if probed.remove(&storage.pool).is_some() {
-                died.insert(storage.pool.clone());
-            }
-        }
-        *lock(&self.probed) = probed;
-        measured.places.iter().filter(|(_, place)| died.contains(&place.pool)).map(|(id, _)| *id).collect()
+    pub(super) fn is_measuring(&self) -> bool {
+        self.turn.try_lock().is_err()
     }
 }
 
 impl Volumes {
     /// The last measurement.
     pub fn capacity(&self) -> Capacity {
-        lock(&self.gauge.last).clone()
+        let places = lock(&self.gauge.last).places.clone();
+        Capacity { storage: self.storage(), places }
+    }
+
+    /// The pools and file systems in the last measurement. A pool whose probe has failed has no room.
+    pub fn storage(&self) -> Vec<StorageView> {
+        let mut all = lock(&self.gauge.last).storage.clone();
+        let probes = lock(&self.gauge.probes);
+        for storage in all.iter_mut().filter(|storage| storage.room.is_some()) {
+            if let Some(why) = storage.pool.as_deref().and_then(|pool| probes.fault_of_pool(pool)) {
+                storage.room = None;
+                storage.error = Some(why.into());
+            }
+        }
+        all
     }
 
     /// Measures now.
@@ -107,15 +101,11 @@ impl Volumes {
                 });
                 [replica].into_iter().chain(store)
             });
-            let mut measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
-            let doubted = this.gauge.probe(&mut measured);
+            let measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
             *lock(&this.gauge.last) = measured;
-            doubted
         });
-        // After a panic, the last result stays.
-        for id in measuring.await.unwrap_or_default() {
-            task::spawn(Arc::clone(self).try_files(id));
-        }
+        let _last_result_stays_after_a_panic = measuring.await;
+        self.probe().await;
         self.capacity()
     }
 

@@ -15,6 +15,7 @@ mod gauge;
 mod locations;
 mod peer_gate;
 mod places;
+mod probes;
 mod recreate;
 mod relocate;
 mod resyncs;

@@ -21,6 +21,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often, and at which interval, a renewal looks whether a replica is still being opened.
 const OPENING_TRIES_MAX: usize = 300;
 const OPENING_INTERVAL: Duration = Duration::from_millis(100);
+/// The failure of a replica whose disk hangs, and how often it looks whether that has ended.
+const HANGS: &str = "its disk hangs; the replica goes on when the disk answers";
+const HANG_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a new epoch is proposed while other changes of the volume come first.
 const EPOCH_TRIES_MAX: usize = 10;
 
@@ -97,11 +100,7 @@ impl Volumes {
         let record = state.volumes.get(&id).ok_or_else(|| Refusal::failed("the volume is gone"))?;
         let mut tries = 0;
         let old = loop {
-            let phase = self.lock().get_mut(&id).and_then(|slot| match slot.phase {
-                SlotPhase::Opening | SlotPhase::Leaving => None,
-                _ => Some(std::mem::replace(&mut slot.phase, SlotPhase::Opening)),
-            });
-            match phase {
+            match self.take_slot(id, |phase| !matches!(phase, SlotPhase::Opening | SlotPhase::Leaving)) {
                 Some(old) => break old,
                 // A replica that was added just now is being opened.
                 None if tries < OPENING_TRIES_MAX => tries += 1,
@@ -123,24 +122,36 @@ impl Volumes {
         self.open_anew(id, Opening::Anew).await
     }
 
-    /// Opens the files of a running replica again, so that it fails if its disk is dead. The last replica in sync goes
-    /// on as it is.
-    pub(super) async fn try_files(self: Arc<Self>, id: VolumeId) {
+    /// Opens the files of a running replica again, so that it fails if its disk is dead. While the disk `hangs`, the
+    /// replica counts as failed. The last replica in sync goes on as it is.
+    pub(super) async fn try_files(self: Arc<Self>, id: VolumeId, hangs: impl Fn() -> bool) {
         let state = self.cluster.state();
         let has_another =
             |record: &&VolumeRecord| record.in_sync.iter().any(|it| it.node != self.cluster.config.id);
         let Some(record) = state.volumes.get(&id).filter(has_another) else { return };
-        let old = self.lock().get_mut(&id).and_then(|slot| match &slot.phase {
-            SlotPhase::Running(running) if running.handle.status().failure.is_none() => {
-                Some(std::mem::replace(&mut slot.phase, SlotPhase::Opening))
+        let works = |phase: &SlotPhase| matches!(phase, SlotPhase::Running(it) if it.handle.status().failure.is_none());
+        let Some(old) = self.take_slot(id, works) else { return };
+        if let Err(why) = self.end_and_leave(id, &record.name, &old, "its disk is dead or hangs").await {
+            tracing::warn!("the replica of {} on a disk that is dead or hangs: {why}", record.name);
+        }
+        // An idle replica opens and gets in sync without a write.
+        if hangs() && matches!(&old, SlotPhase::Running(ended) if ended.handle.is_stopped()) {
+            self.put_back(id, SlotPhase::Failed(HANGS.into())).await;
+            while hangs() {
+                tokio::time::sleep(HANG_INTERVAL).await;
             }
-            _ => None,
-        });
-        let Some(old) = old else { return };
-        if let Err(why) = self.end_and_leave(id, &record.name, &old, "its pool takes no write").await {
-            tracing::warn!("the replica of {} in a pool that takes no write: {why}", record.name);
+            if self.take_slot(id, |phase| matches!(phase, SlotPhase::Failed(why) if why == HANGS)).is_none() {
+                return;
+            }
         }
         self.put_back(id, old).await;
+    }
+
+    /// Marks a replica as being opened, if its phase `allows` that. Returns the phase that it had.
+    fn take_slot(&self, id: VolumeId, allows: impl FnOnce(&SlotPhase) -> bool) -> Option<SlotPhase> {
+        let mut volumes = self.lock();
+        let phase = &mut volumes.get_mut(&id)?.phase;
+        allows(phase).then(|| std::mem::replace(phase, SlotPhase::Opening))
     }
 
     async fn open_anew(self: &Arc<Self>, id: VolumeId, how: Opening) -> Result<(), Refusal> {
