@@ -240,7 +240,7 @@ requests! {
     VolumeRenew { volume, id, fill: _, lost, dry_run } -> Done, Change, FullNode, Operators;
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode, Provisioners;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode, Local;
-    VolumeCopies { volume, copies, nodes, dry_run } -> Done, Change, FullNode, Provisioners;
+    VolumeCopies { volume, copies, nodes, pool, dry_run } -> Done, Change, FullNode, Provisioners;
     VolumeSet { volume, spec } -> Done, Change, FullNode, Provisioners;
     SnapshotSchedule { volumes, service, keep, freeze } -> Done, Change, FullNode, Operators;
     SnapshotUnschedule { volumes } -> Done, Change, FullNode, Operators;

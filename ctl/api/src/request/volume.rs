@@ -556,6 +556,9 @@ pub struct VolumeCopies {
     /// The nodes that are to keep their replicas. The cluster chooses the nodes of the other copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
+    /// The only pool in which the cluster may put a replica from now on; absent: as before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// Only check the request, and report what would be done.
     #[serde(default)]
     pub dry_run: bool,

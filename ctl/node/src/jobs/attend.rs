@@ -28,7 +28,7 @@ use crate::operations::volume::replicas::how_far;
 const NEWS_TIMEOUT: Duration = Duration::from_millis(500);
 /// A command that has not asked for so long has ended.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// A request that comes later than this after the last one is a new command, if the job was cancelled meanwhile.
+/// A request that comes later than this after the last one is a new command, if its job is cancelled or held up.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a command has to do with its job.
@@ -77,7 +77,7 @@ impl JobRunner {
         let watched =
             self.commands.get_watched(command).and_then(|(age, id)| Some((age, state.jobs.get(id)?)));
         let own = watched.filter(|(age, job)| match &job.end {
-            None => true,
+            None => job.progress.obstacle.is_none() || *age < REPEAT_TIMEOUT,
             // Anything else that is done may have been undone since, and costs little to look at again.
             Some(End::Done) => matches!(job.order.task, Task::Remove(_)),
             Some(_) => *age < REPEAT_TIMEOUT,

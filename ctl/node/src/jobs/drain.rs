@@ -98,7 +98,7 @@ async fn mark(runner: &Arc<JobRunner>, command: &str, id: NodeId, force: bool) -
 }
 
 /// The answer for a node that serves nothing.
-async fn conclude(runner: &JobRunner, name: &str, force: bool) -> Result<Done, Refusal> {
+pub(super) async fn conclude(runner: &JobRunner, name: &str, force: bool) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let forced = services::forced_on(&state, name);
     let others = other_drained_voters(runner, name);

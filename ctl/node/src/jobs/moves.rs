@@ -30,7 +30,11 @@ pub(crate) async fn empty_node(runner: &Arc<JobRunner>, request: &NodeEmpty) -> 
     let state = runner.cluster.state();
     let node = find_node(&state, name)?;
     let command = format!("node empty {name}{}", flag_into(&state, into.as_deref())?);
-    let text = format!("{name} has no replica, and gets none until `blkrepl node undrain {name}`");
+    let mut text = format!("{name} has no replica, and gets none until `blkrepl node undrain {name}`");
+    if state.level < Level::JOBS {
+        text += ". Below feature level 13, a new volume without --copies or --replicas still gets one there; \
+                 repeat this command after the upgrade";
+    }
     carry_out(runner, &command, Task::EmptyNode { node, into: into.clone() }, *dry_run, text).await
 }
 
@@ -138,8 +142,11 @@ fn with_warnings(mut text: String, outlook: &Outlook) -> Done {
 fn would(state: &ClusterState, outlook: &Outlook) -> String {
     let replica = |Move { volume, from, to: (to, pool), .. }: &Move| {
         let pool = pool.as_ref().map(|pool| format!(", pool {pool}")).unwrap_or_default();
+        let volume = &state.volumes[volume];
+        let is_primary = volume.primary.is_some_and(|primary| primary.node == *from);
+        let role = if is_primary { "; another replica then becomes primary" } else { "" };
         let [from, to] = [from, to].map(|node| state.node_label(*node));
-        format!("the replica of {} from {from} to {to}{pool}", state.volumes[volume].name)
+        format!("the replica of {} from {from} to {to}{pool}{role}", volume.name)
     };
     let primary = |(id, to): &(VolumeId, NodeId)| {
         format!("the primary of {} to {}", state.volumes[id].name, state.node_label(*to))

@@ -4,10 +4,10 @@ use blkrepl_api::jobs::{JobProgress, JobView};
 use blkrepl_api::request::JobCancel;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::jobs::{End, JobOp, Task};
-use blkrepl_cluster::{ClusterOp, ClusterState};
+use blkrepl_cluster::{ClusterOp, ClusterState, Duty};
 
-use super::JobRunner;
 use super::attend::{find, outcome};
+use super::{JobRunner, drain};
 use crate::operations::clone;
 use crate::operations::order::user;
 
@@ -26,6 +26,13 @@ pub(crate) async fn watch(runner: &JobRunner, id: u64) -> Result<Done, Refusal> 
             .map(|()| Done::of_cluster(format!("job {id}, `{}`, is done", job.order.command)))?,
         None => Done::of_cluster(runner.words(&job.progress, false).await).going(),
     };
+    let state = runner.cluster.state();
+    // Like `node drain`, this succeeds only if the node can be stopped.
+    if let (Task::Drain(node), Some(End::Done)) = (&job.order.task, &job.end)
+        && state.duties.get(node) == Some(&Duty::Drained)
+    {
+        drain::conclude(runner, &state.node_label(*node), false).await?;
+    }
     Ok(Done { job: Some(JobProgress::of(&job)), ..done })
 }
 

@@ -72,9 +72,13 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
         }
         lines.extend(services.iter().map(|service| format!("service {service} would move to another node")));
         lines.push(format!("{name} would leave the cluster"));
+        lines.extend(level_warning(runner, &state, node).map(|warning| format!("WARNING: {warning}")));
         return Ok(Done::of_cluster(lines.join("\n")));
     }
-    Ok(answer(runner, runner.begin(&command, Task::Remove(removal)).await?, name, lost))
+    let warning = level_warning(runner, &state, node);
+    let mut done = answer(runner, runner.begin(&command, Task::Remove(removal)).await?, name, lost);
+    done.text.extend(warning.map(|warning| format!("\nWARNING: {warning}")));
+    Ok(done)
 }
 
 /// Replaces a node: its replicas are copied to the node `by`, and then the node is removed.
@@ -114,9 +118,17 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
         let text = format!("{by} has not run yet; start it (`systemctl enable --now blkrepl` there)");
         return Err(RefusalKind::Unreachable.with(text));
     }
+    // The job waits some seconds for it, and then fails.
+    if dry_run
+        && !volumes_on(&state, node).is_empty()
+        && runner.cluster.probe(new.id, STATUS_CALL_TIMEOUT * 2).await.is_err()
+    {
+        return Err(RefusalKind::Unreachable.with(format!("{by} does not answer; start it")));
+    }
     check_equal(runner, &state, &removal).await?;
     let heir = locations::heir(&state, request, node, new.id)?;
     let mut warnings = Vec::from_iter(planner::check_heir_services(&state, node, new.id));
+    warnings.extend(level_warning(runner, &state, node));
     if !no_room_check && state.pools.of(new.id).next().is_some() {
         let (facts, rooms) = runner.gather_all(&state).await;
         warnings.extend(planner::check_heir_room(&state, node, &heir, &facts, &rooms)?);
@@ -135,6 +147,17 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
     };
     done.text.extend(warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
     Ok(done)
+}
+
+fn level_warning(runner: &JobRunner, state: &ClusterState, node: NodeId) -> Option<String> {
+    runner.cluster.control.holds_level(node).then(|| {
+        format!(
+            "without {}, the feature level rises above {1}, and NO NODE CAN BE DOWNGRADED any more. To prevent that, \
+             first give another node `feature_level_max = {1}`",
+            state.node_label(node),
+            u32::from(state.level)
+        )
+    })
 }
 
 /// The volumes that have a replica on a node, sorted by name.

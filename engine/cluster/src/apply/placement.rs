@@ -57,6 +57,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
             find(state, volume)?.wish = Some(wish);
             Ok(None)
         }
+        PlacementOp::Pool(volume, pool) => {
+            check_name("pool", &pool)?;
+            find(state, volume)?.wish.iter_mut().for_each(|wish| wish.pool = Some(pool.clone()));
+            Ok(None)
+        }
         PlacementOp::Relocate { volume, expected_epoch, from, to, location } => {
             let is_rebuilt = state.pools.rebuilds.get(&volume).is_some_and(|it| it.under_way.is_some());
             let record = find(state, volume)?;

@@ -41,6 +41,8 @@ pub enum PlacementOp {
     /// Changes the number of copies and the named nodes in that wish. It removes no replica, so the number cannot go
     /// below theirs, and each named node needs one.
     Copies(VolumeId, usize, BTreeSet<NodeId>),
+    /// Sets the pool in that wish. It moves no replica.
+    Pool(VolumeId, String),
 }
 
 impl PlacementOp {
@@ -48,14 +50,14 @@ impl PlacementOp {
     pub(crate) fn level(&self) -> Level {
         match self {
             Self::Zone(..) | Self::FollowWriter(..) | Self::Relocate { .. } => Level::FLEET,
-            Self::Wish(..) | Self::Copies(..) => Level::JOBS,
+            Self::Wish(..) | Self::Copies(..) | Self::Pool(..) => Level::JOBS,
         }
     }
 
     /// True if the operation sets an option of a volume, and so may be committed together with its other settings.
     pub(crate) fn describes_a_volume(&self) -> bool {
         match self {
-            Self::FollowWriter(..) | Self::Wish(..) | Self::Copies(..) => true,
+            Self::FollowWriter(..) | Self::Wish(..) | Self::Copies(..) | Self::Pool(..) => true,
             Self::Zone(..) | Self::Relocate { .. } => false,
         }
     }

@@ -24,6 +24,16 @@ impl Inner {
         Speaks { newest: Speaks::OURS.newest.min(most), ..Speaks::OURS }
     }
 
+    /// True if the level would rise without this node. A node that has told nothing is taken to allow that.
+    pub(super) fn holds_level(&self, holder: NodeId) -> bool {
+        let speaks = |node| match node {
+            node if node == self.me => Some(self.speaks()),
+            node if node == holder => Some(Speaks::OURS),
+            node => self.peers.speaks(node).or(Some(Speaks::OURS)),
+        };
+        next_level(&self.current(), speaks).is_some()
+    }
+
     /// As leader, raises the feature level if it can be raised.
     pub(super) async fn raise_level(&self) {
         let peers = &self.peers;

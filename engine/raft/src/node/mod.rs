@@ -298,6 +298,12 @@ impl Control {
         state.nodes.keys().filter_map(|node| Some((*node, refusal(node)?))).collect()
     }
 
+    /// True if the feature level stays below the newest one only because of this node, as far as the others have told.
+    #[must_use]
+    pub fn holds_level(&self, node: NodeId) -> bool {
+        self.inner().holds_level(node)
+    }
+
     /// Changes the cluster state: sends the command to the leader, and waits until both the leader and this node have
     /// applied it. Retries under one request id for some seconds.
     ///

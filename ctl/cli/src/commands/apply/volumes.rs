@@ -1,6 +1,6 @@
 //! Plans the steps for the tables `[volume.NAME]`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::jobs::copies_text;
 use blkrepl_api::request::{
@@ -240,8 +240,13 @@ fn move_replicas(
     // A file that has matched a volume of an earlier release still does, whether it names the nodes or not.
     let stated = wish.filter(|wish| !wish.inferred);
     let names_all = stated.is_some_and(|wish| wish.names(&wish.nodes));
-    if let Some(wanted) = new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all) {
-        change_copies(draft, name, wanted, old.replicas.len());
+    // A pool that the replicas merely lie in does not bind a repair, and one that the file names does.
+    let binds = stated.is_some_and(|wish| wish.pool != new.pool) && new.pool == old.pool;
+    let pool = if binds { new.pool.clone() } else { None };
+    if let Some(wanted) =
+        new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all || pool.is_some())
+    {
+        change_copies(draft, name, wanted, pool, old.replicas.len());
     }
     let mut after = BTreeMap::new();
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
@@ -257,6 +262,12 @@ fn move_replicas(
     for node in &added {
         check_takes(draft, name, node);
         after.insert((*node).clone(), pools::place(draft, name, new, node, &used));
+    }
+    if !removed.is_empty()
+        && is_in_one_zone(draft, after.keys())
+        && !is_in_one_zone(draft, old.replicas.iter())
+    {
+        draft.plan.report.remark("volume", name, "puts all its copies into one zone".into());
     }
     // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.
     let in_sync =
@@ -283,6 +294,12 @@ fn move_replicas(
     after
 }
 
+fn is_in_one_zone<'n>(draft: &Draft<'_>, nodes: impl Iterator<Item = &'n String>) -> bool {
+    let zone =
+        |name: &String| draft.present.status.nodes.iter().find(|node| node.name == *name)?.zone.as_ref();
+    BTreeSet::from_iter(nodes.map(zone)).len() == 1
+}
+
 /// Records the nodes of a volume's replicas as its wish.
 fn name_nodes(draft: &mut Draft<'_>, name: &str, nodes: &[String]) {
     draft.plan.report.remark(
@@ -291,23 +308,23 @@ fn name_nodes(draft: &mut Draft<'_>, name: &str, nodes: &[String]) {
         format!("keeps its replicas on {} from now on", nodes.join(", ")),
     );
     let copies = nodes.len().try_into().unwrap_or(u8::MAX);
-    let request = VolumeCopies { volume: name.into(), copies, nodes: nodes.to_vec(), dry_run: false };
+    let request =
+        VolumeCopies { volume: name.into(), copies, nodes: nodes.to_vec(), pool: None, dry_run: false };
     draft.step(Step::Change(request.into()));
 }
 
 /// Lets a volume that `has` so many replicas wish for another number. Only an operator chooses a replica that goes.
-fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, has: usize) {
+fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, pool: Option<String>, has: usize) {
     let why = if draft.present.status.feature_level < u32::from(Level::JOBS) {
         "below feature level 13, `copies` applies only to a new volume"
     } else if usize::from(copies) < has {
         "`copies` removes no replica"
     } else {
-        draft.plan.report.remark(
-            "volume",
-            name,
-            format!("keeps {} from now on, on nodes that the cluster chooses", copies_text(copies.into())),
-        );
-        let request = VolumeCopies { volume: name.into(), copies, nodes: Vec::new(), dry_run: false };
+        let mut text =
+            format!("keeps {} from now on, on nodes that the cluster chooses", copies_text(copies.into()));
+        text.extend(pool.iter().map(|pool| format!(", and only in pool {pool}")));
+        draft.plan.report.remark("volume", name, text);
+        let request = VolumeCopies { volume: name.into(), copies, nodes: Vec::new(), pool, dry_run: false };
         return draft.step(Step::Change(request.into()));
     };
     draft

@@ -119,7 +119,7 @@ fn follow_wish(volume: &mut Volume, wish: &WishView) {
         volume.replicas.clear();
         volume.storage.clear();
         volume.copies = wish.copies.try_into().ok();
-        volume.pool = wish.pool.clone().or(volume.pool.take());
+        volume.pool.clone_from(&wish.pool);
     }
 }
 

@@ -101,7 +101,14 @@ impl VolumeSetArgs {
         }
         if let Some(copies) = self.copies {
             let request = |dry_run| {
-                request::VolumeCopies { volume: volume.clone(), copies, nodes: Vec::new(), dry_run }.into()
+                request::VolumeCopies {
+                    volume: volume.clone(),
+                    copies,
+                    nodes: Vec::new(),
+                    pool: None,
+                    dry_run,
+                }
+                .into()
             };
             further.push(("--copies", request(true), request(self.confirm.is_dry_run())));
         }

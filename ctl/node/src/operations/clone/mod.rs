@@ -9,8 +9,7 @@ use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::fill::{CopyJob, Fill};
 use blkrepl_cluster::life::LifeOp;
-use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
-use blkrepl_cluster::{ClusterState, NodeKind};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind, VolumeRecord};
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 use blkrepl_snapshots::PointId;
 use blkrepl_transfer::{copy_of, member_id};
@@ -71,24 +70,39 @@ async fn with_job(
     };
     let what = copy_of(from);
     let job = Some(Box::new(job));
+    let (pool, copies) = inherited(&state, source, request);
     Ok(VolumeCreate {
         size: request.size.max(size),
         blank,
         fill_bytes,
-        pool: request.pool.clone().or_else(|| inherited_pool(&state, source, request)),
+        pool,
+        copies,
         fill: Some(Fill { source: id, what, is_finished: false, before: None, job }),
         ..request.clone()
     })
 }
 
-/// The pool of the source, if the nodes that the copy needs have it.
-fn inherited_pool(state: &ClusterState, source: &VolumeRecord, request: &VolumeCreate) -> Option<String> {
-    let is_new = state.volume_by_name(&request.volume).is_none();
-    let pool = (is_new && request.disks.is_empty()).then(|| state.shared_pool(source))??;
+/// The pool and the number of copies of a clone. It gets the pool of its source, if the nodes that it needs have that
+/// pool. If it would lie on all data nodes, and only some have the pool, it also gets the copies of its source.
+fn inherited(
+    state: &ClusterState,
+    source: &VolumeRecord,
+    request: &VolumeCreate,
+) -> (Option<String>, Option<u8>) {
+    let as_asked = (request.pool.clone(), request.copies);
+    let is_open =
+        request.pool.is_none() && request.disks.is_empty() && state.volume_by_name(&request.volume).is_none();
+    let (true, Some(pool)) = (is_open, state.shared_pool(source)) else { return as_asked };
     let mut nodes = Vec::from_iter(state.nodes.values().filter(|node| node.kind == NodeKind::Data));
     nodes.retain(|node| request.replicas.is_empty() || request.replicas.contains(&node.name));
     let having = nodes.iter().filter(|node| state.pools.of(node.id).any(|(name, _)| name == pool)).count();
-    (having >= request.copies.map_or(nodes.len(), usize::from)).then(|| pool.into())
+    if having >= request.copies.map_or(nodes.len(), usize::from) {
+        (Some(pool.into()), request.copies)
+    } else if request.copies.is_none() && request.replicas.is_empty() {
+        (Some(pool.into()), state.wish(source).copies.min(having).try_into().ok())
+    } else {
+        as_asked
+    }
 }
 
 /// The bytes that a copy takes, by what the source's primary takes now. A snapshot may also have blocks in the snapshot

@@ -42,7 +42,7 @@ use blkrepl_replicas::volumes::Opening;
 use super::begin::{Begun, Described, begin};
 use super::locations::{self, Named};
 use super::reservation::{self, Plan};
-use super::room;
+use super::{placement, room};
 use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
 use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
@@ -195,7 +195,8 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
             )
         },
     );
-    let remarks = format!("{chosen}{short}{}{sums}{home}", survey.remarks());
+    let surprises = placement::surprises(&state, wanted, &new);
+    let remarks = format!("{chosen}{short}{surprises}{}{sums}{home}", survey.remarks());
     let _hold = if wanted.dry_run { None } else { reservation::reserve(ops, &mut new).await? };
     Ok(Plan { wanted: wanted.clone(), described, new, first, remarks, _hold })
 }
@@ -554,6 +555,8 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     let id = new.id;
     let section = ops.config.volumes.get(new.file_stem());
     let is_unnamed = located.is_none() && section.is_none_or(|paths| paths.data.is_none());
+    let pool = located.as_ref().and_then(|located| located.location.pool());
+    let overbooks = pool.and_then(|pool| placement::overbooking(ops, &state, pool, new.geometry.size()));
     let at_location =
         located.map(|located| (located.place(&ops.config).called(&ops.config, &new.name), located));
     let looking = task::spawn_blocking(move || {
@@ -565,6 +568,7 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
                 inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
             }
         };
+        findings.warning = findings.warning.or(overbooks);
         if findings.refusal.is_none()
             && !overwrite
             && let Some((step, earlier)) = orphan_files::next_step(&place, cluster, me, &state)

@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 
+use blkrepl_api::health::listed;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::planner::{Demand, Ledger, PoolChoice, Rooms, Size, place};
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX};
+use blkrepl_disks::files::NewVolume;
 use blkrepl_membership::cluster::lookup::{check_level, find_node};
 use blkrepl_replicas::exports::client_host::named_host;
 
 use crate::operations::{Operations, pools};
+
+/// More copies than this are seldom meant, unless a flag asks for them.
+const USUAL_COPIES_MAX: usize = 3;
 
 /// A volume that is being created, and that the state does not have yet.
 pub(super) struct Pending {
@@ -95,6 +100,42 @@ impl Measured {
         let lacks_room = choice.unfit.iter().any(|why| why.kind == RefusalKind::NoRoom);
         Err(if lacks_room { RefusalKind::NoRoom } else { RefusalKind::Failed }.with(text))
     }
+}
+
+/// What an operator may not expect of the places of a new volume. Each sentence has a full stop before it.
+pub(super) fn surprises(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> String {
+    let mut text = String::new();
+    if wanted.copies.is_none() && wanted.replicas.is_empty() && new.replicas.len() > USUAL_COPIES_MAX {
+        text += &format!(
+            ". It has a copy on each of the {} data nodes; --copies asks for fewer",
+            new.replicas.len()
+        );
+    }
+    let bare = new.replicas.iter().filter(|node| !new.locations.contains_key(node));
+    let bare = Vec::from_iter(bare.map(|node| state.node_label(*node)));
+    if !bare.is_empty() && new.locations.values().any(|location| location.pool().is_some()) {
+        text += &format!(
+            ". On {} it lies in no pool; --pool keeps all copies of a volume in pools",
+            listed(&bare)
+        );
+    }
+    if let [first, _, ..] = new.replicas[..]
+        && !state.nodes_by_zone().is_empty()
+        && state.zone_mates(first, new.replicas.iter().copied()) == new.replicas.len()
+    {
+        text += ". All its copies are in one zone";
+    }
+    text
+}
+
+/// A warning if a new replica of this `size` takes room that the other volumes in a pool of this node were promised.
+pub(super) fn overbooking(ops: &Operations, state: &ClusterState, pool: &str, size: u64) -> Option<String> {
+    let room =
+        ops.volumes.storage().into_iter().find(|storage| storage.pool.as_deref() == Some(pool))?.room?;
+    let is_allowed =
+        state.pools.limits_of(pool).most_booked(room.size_bytes).is_some_and(|most| most > room.size_bytes);
+    (!is_allowed && room.promised_bytes > 0 && room.promised_bytes.saturating_add(size) > room.free_bytes)
+        .then(|| format!("pool {pool} cannot hold all its volumes in full, so their writes may fail"))
 }
 
 /// The node on the machine of a client host, if there is one.

@@ -61,13 +61,14 @@ pub(crate) async fn set(
 
 /// Changes the number of copies in a volume's wish.
 pub(crate) async fn set_copies(ops: &Arc<Operations>, request: &VolumeCopies) -> Result<Done, Refusal> {
-    let VolumeCopies { volume: ref name, copies, ref nodes, dry_run } = *request;
+    let VolumeCopies { volume: ref name, copies, ref nodes, ref pool, dry_run } = *request;
     let state = ops.state();
     check_level(&state, Level::JOBS, "record the copies of a volume")?;
     let record = find_volume(&state, name)?;
     let named = nodes.iter().map(|node| find_node(&state, node)).collect::<Result<_, _>>()?;
-    let op = ClusterOp::Placement(PlacementOp::Copies(record.id, copies.into(), named));
-    ops.cluster.judge(op.clone())?;
+    let mut parts = vec![ClusterOp::Placement(PlacementOp::Copies(record.id, copies.into(), named))];
+    parts.extend(pool.clone().map(|pool| ClusterOp::Placement(PlacementOp::Pool(record.id, pool))));
+    ops.cluster.judge_together(parts.clone())?;
     let mut text = format!(
         "volume {name} {} {}",
         if dry_run { "would keep" } else { "keeps" },
@@ -76,11 +77,12 @@ pub(crate) async fn set_copies(ops: &Arc<Operations>, request: &VolumeCopies) ->
     if !nodes.is_empty() {
         text += &format!(", on {}", nodes.join(", "));
     }
+    text.extend(pool.iter().map(|pool| format!(", in pool {pool}")));
     if usize::from(copies) > record.replicas.len() {
         text += "; the cluster adds those that it lacks as soon as a node can take them, and health warns until then";
     }
     if !dry_run {
-        ops.cluster.submit(op).await?;
+        ops.cluster.submit_together(parts).await?;
         ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
     }
     Ok(done(&ops.cluster, record.id, text))

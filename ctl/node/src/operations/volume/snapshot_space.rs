@@ -255,7 +255,13 @@ async fn prepare(
                     return Ok(None);
                 }
                 Ok(_) => return Err(not_shown(&record.name, "the snapshot space")),
-                Err(Refusal { kind: RefusalKind::Overtaken, .. }) => "the volume is changing".into(),
+                Err(Refusal { kind: RefusalKind::Overtaken, .. }) if tries.has_time() => {
+                    "the volume is changing".into()
+                }
+                Err(Refusal { kind: RefusalKind::Overtaken, .. }) => {
+                    asked.check_none_restarted()?;
+                    "the volume is changing".into()
+                }
                 Err(refusal) => return Err(refusal),
             },
         };

@@ -146,6 +146,20 @@ impl<'a> Reports<'a> {
         Err(kind.with(format!("volume {name} cannot get {size} of snapshot space. {}", reasons.join(". "))))
     }
 
+    /// Fails if a member has restarted, and no failover has followed. The volume then takes no change.
+    pub(super) fn check_none_restarted(&self) -> Result<(), Refusal> {
+        let name = &self.record.name;
+        let mut all = self.all();
+        match all.find(|(node, report)| self.record.member(*node).is_some_and(|named| named != report.member)) {
+            None => Ok(()),
+            Some((node, _)) => Err(RefusalKind::NotInSync.with(format!(
+                "volume {name} is not served since {} has restarted, so it gets no snapshot space; see `blkrepl why \
+                 {name}`",
+                self.state.node_label(node)
+            ))),
+        }
+    }
+
     /// Names the nodes that are still preparing `store`, with their progress; `None` if there are none.
     pub(super) fn left(&self, store: Store) -> Option<String> {
         let left = self.all().filter(|(_, report)| report.obstacle.is_none()).filter_map(|(node, report)| {
