@@ -25,6 +25,7 @@
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
+//! groups                    which volumes are backed up and restored together
 //! recovery                  what each disaster leaves of a service or a volume
 //! history                   the cluster's history as events
 //! labels, filter            the labels of volumes; selects volumes by name, label and health
@@ -55,6 +56,7 @@ pub mod filter;
 mod findings;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+pub mod groups;
 pub mod health;
 pub mod heartbeat;
 pub mod history;

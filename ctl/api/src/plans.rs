@@ -49,6 +49,7 @@ pub(crate) fn strictly<'de, D: Deserializer<'de>>(from: D) -> Result<PlanSpec, D
         groups: Vec::new(),
         trouble: None,
         consent: None,
+        former: Some(String::new()),
     };
     let known = serde_json::to_value(&view).map_err(D::Error::custom)?;
     match given.as_object().into_iter().flat_map(Map::keys).find(|field| known.get(field).is_none()) {
@@ -75,6 +76,9 @@ pub struct PlanView {
     /// When an operator has agreed that the present rule removes backups at once, in seconds since 1970.
     #[serde(default)]
     pub consent: Option<u64>,
+    /// The name that it had before `apply` renamed it; absent if it had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<String>,
 }
 
 /// Volumes that a plan backs up at one instant, to one directory.
@@ -261,13 +265,8 @@ impl PlanView {
             groups: groups.collect(),
             trouble,
             consent: plan.consent,
+            former: plan.former.clone(),
         }
-    }
-
-    /// Whether an operator has lately agreed to what the rule removes. A cluster that has gone back in time may have an
-    /// old consent, to a rule that was changed since.
-    pub fn has_consent(&self, now: u64) -> bool {
-        self.consent.is_some_and(|time| time.abs_diff(now) < GRACE_S)
     }
 
     /// The groups that can be backed up now.

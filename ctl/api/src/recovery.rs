@@ -2,15 +2,16 @@
 //! lost. `why`, the page and the live view show it. Pure.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use blkrepl_cluster::mirrors::ComparisonState;
 use serde::Serialize;
 
 use crate::backups::TargetStatus;
+use crate::groups::Groups;
 use crate::health::{Severity, is_standby, listed, mirror_of, quoted};
 use crate::mirrors::MirrorRole;
 use crate::protection::{DatedPoint, is_in_future};
+use crate::services::ServiceView;
 use crate::table::table;
 use crate::time::span;
 use crate::verify::date;
@@ -35,6 +36,9 @@ pub struct Recovery {
     pub site_lost: Answer,
     /// The newest points of each kind that have all its volumes, newest first.
     pub points: Vec<RestorePoint>,
+    /// The command that gives it a plan.
+    #[serde(skip)]
+    plan_command: String,
 }
 
 /// What one disaster leaves.
@@ -84,45 +88,45 @@ pub enum Keeper {
 impl Recovery {
     /// The answers for each service with volumes, and then for each other volume.
     pub fn all(status: &StatusView) -> Vec<Self> {
+        let groups = Groups::of(status);
         let mut all =
-            Vec::from_iter(status.services.iter().filter_map(|it| Self::of_service(status, &it.name)));
-        let used = BTreeSet::from_iter(status.services.iter().flat_map(|service| &service.volumes));
+            Vec::from_iter(status.services.iter().filter_map(|it| Self::with_service(status, &groups, it)));
         let others = status
             .volumes
             .iter()
-            .filter(|volume| !used.contains(&volume.name) && volume.life.retired.is_none());
-        all.extend(others.map(|volume| Self::of(status, "volume", &volume.name, &[volume])));
+            .filter(|volume| groups.service_of(&volume.name).is_none() && volume.life.retired.is_none());
+        all.extend(others.map(|volume| Self::of(status, &groups, "volume", &volume.name, &[volume])));
         all
     }
 
     /// `None` if there is no such service, or it has no volume.
     pub fn of_service(status: &StatusView, name: &str) -> Option<Self> {
-        let names = &status.services.iter().find(|service| service.name == name)?.volumes;
-        let volumes = names.iter().map(|name| status.volume(name)).collect::<Option<Vec<_>>>()?;
-        (!volumes.is_empty()).then(|| Self::of(status, "service", name, &volumes))
+        let service = status.services.iter().find(|service| service.name == name)?;
+        Self::with_service(status, &Groups::of(status), service)
     }
 
     /// The answers for a volume, or for its service, because one volume alone may be of no use.
     pub fn of_volume(status: &StatusView, name: &str) -> Option<Self> {
         let volume = status.volume(name).filter(|volume| volume.life.retired.is_none())?;
-        match status.services.iter().find(|service| service.volumes.iter().any(|used| used == name)) {
-            Some(service) => Self::of_service(status, &service.name),
-            None => {
-                let mut one = Self::of(status, "volume", name, &[volume]);
-                let lost = if way_back(status, volume).is_some() { " --lost" } else { "" };
-                let answers = [&mut one.data_ruined, &mut one.site_lost].map(|answer| answer.point.as_mut());
-                for point in one.points.iter_mut().chain(answers.into_iter().flatten()) {
-                    if point.kind == Keeper::Backup {
-                        let all = backed_up_with(status, volume, &point.name, point.time);
-                        point.command = restore_command(&point.name, &all, point.time) + lost;
-                    }
-                }
-                Some(one)
-            }
+        let groups = Groups::of(status);
+        match groups.service_of(name) {
+            Some(service) => Self::with_service(status, &groups, service),
+            None => Some(Self::of(status, &groups, "volume", name, &[volume])),
         }
     }
 
-    fn of(status: &StatusView, kind: &'static str, name: &str, volumes: &[&VolumeView]) -> Self {
+    fn with_service(status: &StatusView, groups: &Groups<'_>, service: &ServiceView) -> Option<Self> {
+        let volumes = service.volumes.iter().map(|name| status.volume(name)).collect::<Option<Vec<_>>>()?;
+        (!volumes.is_empty()).then(|| Self::of(status, groups, "service", &service.name, &volumes))
+    }
+
+    fn of(
+        status: &StatusView,
+        groups: &Groups<'_>,
+        kind: &'static str,
+        name: &str,
+        volumes: &[&VolumeView],
+    ) -> Self {
         let mut points = snapshots(volumes);
         if kind == "service" {
             for RestorePoint { command, .. } in points.iter_mut() {
@@ -130,12 +134,16 @@ impl Recovery {
                     format!("blkrepl service stop {name} && {command} && blkrepl service start {name}");
             }
         }
-        points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target)));
+        let lost = if volumes.iter().any(|volume| needs_backup(status, volume)) { " --lost" } else { "" };
+        let restore = |place: &str, time| {
+            let names = match kind {
+                "service" => Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(","),
+                _ => groups.backed_up_with(volumes[0], place, time),
+            };
+            restore_command(place, &names, time) + " --exactly --in-place" + lost
+        };
+        points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target, restore)));
         points.extend(mirrored(status, volumes));
-        if volumes.iter().any(|volume| way_back(status, volume).is_some()) {
-            let backups = points.iter_mut().filter(|point| point.kind == Keeper::Backup);
-            backups.for_each(|point| point.command += " --lost");
-        }
         points.sort_by_key(|point| Reverse(point.time));
         let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
         let data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
@@ -167,6 +175,7 @@ impl Recovery {
             data_ruined,
             site_lost,
             points,
+            plan_command: groups.plan_command(&volumes[0].name, &[&volumes[0].name]),
         }
     }
 
@@ -180,8 +189,7 @@ impl Recovery {
             text.extend(answer.point.iter().map(|point| format!("      {}\n", point.command)));
         }
         if self.is_unprotected {
-            text +=
-                &format!("  It is unprotected: `blkrepl backup plan {} --to DIR` backs it up.\n", self.name);
+            text += &format!("  It is unprotected: `{}` backs it up.\n", self.plan_command);
         }
         if !self.points.is_empty() {
             let row = |it: &RestorePoint| {
@@ -203,34 +211,24 @@ pub fn is_lost(status: &StatusView, volume: &VolumeView) -> bool {
     !volume.serving && volume.replicas.iter().all(is_lost)
 }
 
+/// True if no replica of the volume runs, and the cluster could restore it in place.
+fn needs_backup(status: &StatusView, volume: &VolumeView) -> bool {
+    status.feature_level >= blkrepl_cluster::Level::BRANCHES.into()
+        && status.leader.is_some()
+        && is_lost(status, volume)
+        && mirror_of(status, &volume.name).is_none_or(|mirror| mirror.role == MirrorRole::Source)
+}
+
 /// How a volume of which no copy is left gets its data back; `None` if a replica runs, or nothing can be committed.
-pub fn way_back(status: &StatusView, volume: &VolumeView) -> Option<String> {
-    let has_level = status.feature_level >= blkrepl_cluster::Level::BRANCHES.into();
-    let is_source = mirror_of(status, &volume.name).is_none_or(|mirror| mirror.role == MirrorRole::Source);
-    if !has_level || !is_source || status.leader.is_none() || !is_lost(status, volume) {
+pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -> Option<String> {
+    if !needs_backup(status, volume) {
         return None;
     }
     let newest =
         volume.targets().iter().filter_map(|target| target.runs.last.as_ref()).max_by_key(|run| run.time)?;
-    Some(format!(
-        "if no copy comes back, `blkrepl restore --from {} --volume {} --at {} --in-place --lost`",
-        quoted(&newest.place),
-        backed_up_with(status, volume, &newest.place, newest.time),
-        date(newest.time)
-    ))
-}
-
-/// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.
-fn backed_up_with(status: &StatusView, volume: &VolumeView, place: &str, time: u64) -> String {
-    let user = status.services.iter().find(|service| service.volumes.contains(&volume.name));
-    let belongs = |other: &&VolumeView| {
-        let is_used = user.is_some_and(|user| user.volumes.contains(&other.name));
-        let has_it = |it: &TargetStatus| {
-            it.place == place && it.holding.times.contains(&time) && (is_used || it.plan.is_some())
-        };
-        other.id == volume.id || other.targets().iter().any(has_it)
-    };
-    Vec::from_iter(status.volumes.iter().filter(belongs).map(|it| &*it.name)).join(",")
+    let names = groups.backed_up_with(volume, &newest.place, newest.time);
+    let restore = restore_command(&newest.place, &names, newest.time);
+    Some(format!("if no copy comes back, `{restore} --in-place --lost`"))
 }
 
 /// The answers of several as a table.
@@ -324,7 +322,12 @@ fn snapshots(volumes: &[&VolumeView]) -> Vec<RestorePoint> {
     recent(volumes[0]).iter().rev().filter(is_common).map(point).collect()
 }
 
-fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> {
+/// `restore` gives the command for a place and a time.
+fn backups(
+    volumes: &[&VolumeView],
+    target: &TargetStatus,
+    restore: impl Fn(&str, u64) -> String,
+) -> Vec<RestorePoint> {
     let all = volumes.iter().map(|volume| volume.targets().iter().find(|its| its.place == target.place));
     let (Some(all), Some(last)) = (all.collect::<Option<Vec<_>>>(), &target.runs.last) else {
         return Vec::new();
@@ -333,7 +336,6 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
     let proven = all.iter().map(|its| its.holding.proven).min().flatten();
     let is_common =
         |time: &u64| all.iter().all(|its| its.holding.times.contains(time)) && !is_in_future(*time, now);
-    let names = Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(",");
     let point = |time| RestorePoint {
         kind: Keeper::Backup,
         name: target.place.clone(),
@@ -346,17 +348,13 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
         },
         is_elsewhere: !target.holding.is_local,
         is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
-        command: restore_command(&target.place, &names, time),
+        command: restore(&target.place, time),
     };
     target.holding.times.iter().copied().filter(is_common).map(point).collect()
 }
 
 fn restore_command(place: &str, names: &str, time: u64) -> String {
-    format!(
-        "blkrepl restore --from {} --volume {names} --at {} --exactly --in-place",
-        quoted(place),
-        date(time)
-    )
+    format!("blkrepl restore --from {} --volume {names} --at {}", quoted(place), date(time))
 }
 
 fn mirrored(status: &StatusView, volumes: &[&VolumeView]) -> Option<RestorePoint> {

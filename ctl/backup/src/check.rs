@@ -70,7 +70,7 @@ fn needed_now(directory: &Directory) -> Result<Needed> {
     if directory.check_current().is_ok() {
         return Ok(None);
     }
-    let now = directory.anew()?;
+    let now = directory.reloaded()?;
     // Release 0.4.0 changes files when it prunes.
     if now.manifest().is_old() || now.manifest().id != directory.manifest().id {
         directory.check_current()?;

@@ -113,7 +113,7 @@ impl Directory {
     }
 
     /// The directory as it is now, for a reader.
-    pub fn anew(&self) -> Result<Self> {
+    pub fn reloaded(&self) -> Result<Self> {
         Self::for_reading(&self.path, &self.interrupt)
     }
 
@@ -181,7 +181,7 @@ impl Directory {
         let files = names.filter_map(|name| File::open(self.path.join(name)).ok());
         let hold = Hold { _locks: files.filter(|file| file.try_lock_shared().is_ok()).collect() };
         if self.check_current().is_err() {
-            let now = self.anew()?;
+            let now = self.reloaded()?;
             let needed = now.manifest.needed();
             let is_there = |image: &&Image| needed.iter().any(|other| other.file == image.file);
             let text = "that backup has just been removed; repeat the command";
@@ -263,7 +263,7 @@ impl Directory {
         faults.short = doubtful.filter_map(short).collect();
         if !faults.short.is_empty()
             && self.check_current().is_err()
-            && let Ok(now) = self.anew()
+            && let Ok(now) = self.reloaded()
         {
             // A file that a writer has pruned meanwhile looks like a lost one.
             let needed = BTreeSet::from_iter(now.manifest.needed().into_iter().map(|image| &image.file));

@@ -64,6 +64,11 @@ impl Evidence {
         self.bookmarks.push(Bookmark { id, time, is_own: true });
     }
 
+    /// Whether an image is of this volume, or of its twin at the far site of a mirror.
+    pub fn is_of(&self, image: &Image) -> bool {
+        self.image().is_same_volume(image)
+    }
+
     /// The image that the volume would get, as far as that decides on its kin.
     fn image(&self) -> Image {
         let descent = Some(self.descent(String::new(), None, None));
@@ -156,11 +161,17 @@ impl<'m> History<'m> {
         self.heads_where(|head| !head.is_closed && self.others(head).iter().any(|other| !other.is_closed))
     }
 
-    /// The record of a restore of this image, whose fill has this `source`.
-    pub fn restore(&self, image: &Image, source: PointId) -> Restored {
+    /// The record of a restore of this image, whose fill has this `source`. If the volume `was_lost`, the later backups
+    /// of the branch are all that is left of its data. The volume then begins a branch, so that the newest one stays.
+    pub fn restore(&self, image: &Image, source: PointId, was_lost: bool) -> Restored {
         let head = self.head(image).unwrap_or(image);
         let heads = self.others(image).into_iter().chain([head]).map(|head| head.id).collect();
-        Restored { source, branch: head.branch().into(), number: head.number, heads }
+        Restored {
+            source,
+            branch: head.branch().into(),
+            number: if was_lost { image } else { head }.number,
+            heads,
+        }
     }
 
     /// The backups that a volume on this course goes on from.
@@ -189,7 +200,9 @@ impl<'m> History<'m> {
         let mut closes = Vec::new();
         let restored = self.pending_restore(evidence, continued);
         let head = if let Some(restored) = restored {
-            closes.extend(kin.iter().filter(|head| restored.heads.contains(&head.id)));
+            // The volume itself may have made one more backup, between the operator's choice and the restore.
+            let is_known = |id| restored.heads.contains(id) || evidence.record.made.last() == Some(id);
+            closes.extend(kin.iter().filter(|head| is_known(&head.id)));
             // What the branch has got since the restore is another machine's.
             self.heads.get(&*restored.branch).copied().filter(|head| head.number <= restored.number)
         } else if let Some(former) = self.of_former_sources(evidence, &kin) {
@@ -198,10 +211,12 @@ impl<'m> History<'m> {
             let is_lost = |head: &Image| takeover.is_some() && term(head).map(|term| term.era) < takeover;
             closes.extend(continued.into_iter().chain(former.iter().copied().filter(|head| is_lost(head))));
             // The mirror has not carried what a source had before it went back in time, nor what its image has added.
+            // If the directory has lost later backups, it does not show whether the mirror has overwritten this site.
+            let has_later = |head: &Image| evidence.record.made.iter().rev().skip(1).any(|id| *id == head.id);
             let is_carried = |head: &&Image| {
                 !is_lost(head)
                     && (evidence.record.far_backups.contains(&head.id)
-                        || continued.is_some_and(|own| own.id == head.id))
+                        || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
             };
             former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era))
         } else {
@@ -209,7 +224,8 @@ impl<'m> History<'m> {
             continued.filter(|head| !is_of_earlier_era(head, &next))
         };
         let last = self.manifest.images.iter().rfind(|image| image.kept && image.volume_id == next.volume_id);
-        if last.is_none_or(|last| last.volume != next.volume) {
+        // The volume's branch is closed if it has left this directory for a while, under another name.
+        if last.is_none_or(|last| last.volume != next.volume || self.is_closed(last)) {
             // An operator has freed the name. A cluster that has gone back in time does not know the other volume.
             let is_predecessor = |head: &Image| {
                 head.descent.is_some() && evidence.record.predecessors.contains(&head.volume_id)
@@ -339,7 +355,7 @@ impl<'m> History<'m> {
             let Some(best) = offers.iter().map(|(at, _)| *at).max() else { continue };
             let is_rival = |head: &Image| {
                 let mut owners = offers.iter().filter(|(at, _)| *at == best);
-                owners.any(|(_, own)| compete(own, head) && (!is_closed || own.volume_id == head.volume_id))
+                owners.any(|(_, own)| compete(own, head) && (!is_closed || own.is_same_volume(head)))
             };
             let closed =
                 self.heads.values().copied().filter(|head| is_asked && head.is_closed && is_rival(head));

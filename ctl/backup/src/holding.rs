@@ -47,11 +47,12 @@ impl<'m> Survey<'m> {
     }
 
     /// The newest whole backup that has all `volumes`, that they go on from, and that `counts`. `None` also if one of
-    /// them begins a branch, so that its backup is due at once.
+    /// them begins a branch, or has only closed ones, so that its backup is due at once.
     pub fn newest(&self, volumes: &[Evidence], counts: impl Fn(&Image) -> bool) -> Option<Backup<'m>> {
         let line_of = |evidence| {
             let course = self.history.course(evidence);
-            course.head.map(|_| self.history.line(&course))
+            let head = course.head.filter(|head| !head.is_closed || !course.rivals.is_empty());
+            head.map(|_| self.history.line(&course))
         };
         let lines = volumes.iter().map(line_of).collect::<Option<Vec<Line>>>()?;
         let has = |backup: &Backup<'_>, (evidence, line): (&Evidence, &Line)| {
@@ -139,8 +140,9 @@ impl<'m> Survey<'m> {
     fn removal(&self, evidence: &Evidence) -> Option<Removal> {
         let rules =
             self.listing.manifest.rules.iter().filter(|rule| rule.volume_ids.contains(&evidence.record.id));
-        let (rule, next) =
-            rules.filter_map(|rule| Some((rule, rule.next.as_ref()?))).max_by_key(|(_, it)| it.since)?;
+        let changed =
+            rules.filter_map(|rule| Some((rule, rule.next.as_ref().filter(|next| next.count > 0)?)));
+        let (rule, next) = changed.max_by_key(|(_, it)| it.since)?;
         Some(Removal {
             plan: if let Owner::Plan(name) = &rule.owner { Some(name.clone()) } else { None },
             former: rule.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string),
@@ -168,7 +170,7 @@ impl<'m> Survey<'m> {
         holding.has_vanished = is_other || holding.is_behind(known) || was_lost;
         if holding.has_vanished {
             let why = "backups or pins have vanished: the directory was emptied or replaced, or has gone back in \
-                       time. No rule removes a backup until it is checked";
+                       time. No rule removes a backup until `backup check` accepts that, and for a day after";
             holding.damage.get_or_insert_with(|| why.into());
         }
     }

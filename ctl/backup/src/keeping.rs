@@ -21,9 +21,11 @@ pub struct Terms {
     pub owner: Owner,
     /// `None` keeps all.
     pub keep: Option<Retention>,
-    /// An operator has agreed to what a changed rule removes.
-    pub has_consent: bool,
-    /// A plan backs up to the directory, so the scheduled backups that have no owner yet are the plan's.
+    /// When an operator has agreed to what a changed rule removes, in seconds since 1970.
+    pub consent: Option<u64>,
+    /// The interval of the plan or timer.
+    pub every_s: Option<u64>,
+    /// A plan backs up to the directory, so the backups that have no owner yet may be the plan's.
     pub has_plan: bool,
 }
 
@@ -49,9 +51,16 @@ impl Terms {
             (Some(owner), _) => *owner == self.owner,
             (None, Owner::Plan(_)) => image.every_s.is_some(),
             (None, Owner::Timer(every_s)) => image.every_s == Some(*every_s) && !self.has_plan,
-            (None, Owner::Hand) => image.every_s.is_none(),
+            (None, Owner::Hand) => image.every_s.is_none() && !self.has_plan,
             (None, Owner::Run(_)) => false,
         }
+    }
+
+    /// Whether an operator has lately agreed to a change of the `recorded` rule. A cluster that has gone back in time
+    /// may have a consent to an earlier change.
+    pub(crate) fn has_consent(&self, recorded: Option<&Rule>, now: u64) -> bool {
+        let is_outdated = |time: u64| recorded.is_some_and(|rule| time < rule.since && rule.since <= now);
+        self.consent.is_some_and(|time| time.abs_diff(now) < GRACE_S && !is_outdated(time))
     }
 }
 
@@ -63,6 +72,8 @@ struct Pool<'m> {
     whole: Vec<Backup<'m>>,
     /// Those that stay whatever the rule says.
     spared: BTreeSet<PointId>,
+    /// Each volume continues a branch, and has no rival. Until then, nothing shows all that a rule will remove.
+    is_settled: bool,
 }
 
 impl<'m> Pool<'m> {
@@ -77,6 +88,15 @@ impl<'m> Pool<'m> {
         // A plan has a name. A timer or a command is known by its volumes, so one with fewer volumes is another owner.
         let is_named = matches!(terms.owner, Owner::Plan(_));
         all.retain(|backup| is_named || backup.0.len() == volumes.len() || backup.0[0].owner.is_none());
+        // Without an owner, a backup of another interval is an earlier one of this plan, or else a timer's beside it.
+        let first = all.iter().map(|backup| &backup.0[0]).find(|image| image.every_s == terms.every_s);
+        let is_beside = |image: &Image| {
+            is_named
+                && image.owner.is_none()
+                && image.every_s != terms.every_s
+                && first.is_some_and(|first| first.number < image.number)
+        };
+        all.retain(|backup| !is_beside(&backup.0[0]));
         let is_live = |image: &Image| courses[&*image.volume_id].0.has(image);
         let may_go = |image: &Image| {
             let course = &courses[&*image.volume_id].1;
@@ -102,7 +122,9 @@ impl<'m> Pool<'m> {
         whole.retain(|backup| {
             backup.0.len() == volumes.len() && backup.0.iter().all(|it| listing.is_whole(it))
         });
-        Self { all, live, whole, spared }
+        let is_settled =
+            courses.values().all(|(_, course)| course.head.is_some() && course.rivals.is_empty());
+        Self { all, live, whole, spared, is_settled }
     }
 
     /// A backup of a closed branch, or one that lacks a volume or is damaged, takes the place of no better one.
@@ -131,7 +153,8 @@ impl Pruning {
         let pool = Pool::of(listing, terms, volumes);
         let mut volume_ids = Vec::from_iter(volumes.iter().map(|evidence| evidence.record.id.clone()));
         volume_ids.sort();
-        let mut rule = Rule { owner: terms.owner.clone(), volume_ids, keep: terms.keep.clone(), next: None };
+        let mut rule =
+            Rule { owner: terms.owner.clone(), volume_ids, keep: terms.keep.clone(), since: now, next: None };
         let mut kept = pool.kept(terms.keep.as_ref(), now);
         let mut pruning = Self::default();
         let rules = &listing.manifest.rules;
@@ -143,8 +166,13 @@ impl Pruning {
         };
         let recorded =
             rules.iter().find(|other| other.is_for(&rule)).or_else(|| rules.iter().rfind(is_earlier));
+        // Two scripts with different rules take turns. Each is then a change to the other, so each gives notice.
+        let keeps_more = |next: &&NextRule| !pool.kept(Some(&next.keep), now).is_subset(&kept);
+        let rival = recorded.filter(|it| terms.owner == Owner::Hand && it.keep == terms.keep);
+        let rival = rival.and_then(|it| it.next.as_ref()).filter(keeps_more).map(|next| next.keep.clone());
         // The first --keep that an operator types is no change, and an older format records no rule.
         let former = match recorded {
+            Some(_) if rival.is_some() => &rival,
             Some(recorded) => &recorded.keep,
             None if terms.owner == Owner::Hand || !listing.has_owners => &terms.keep,
             None => &None,
@@ -156,13 +184,20 @@ impl Pruning {
             let waiting =
                 pool.all.iter().filter(|it| formerly.contains(&it.id()) && !kept.contains(&it.id()));
             let waiting = Vec::from_iter(waiting.map(|backup| backup.time()));
-            if !waiting.is_empty() && !terms.has_consent && now - since < GRACE_S {
+            // A change that removes nothing now may do so after the next backup.
+            let has_grace = (recorded.is_some() || !waiting.is_empty()) && now - since < GRACE_S;
+            if !terms.has_consent(recorded, now) && (has_grace || !pool.is_settled) {
                 rule.keep.clone_from(former);
-                rule.next = Some(NextRule { keep: keep.clone(), since, count: waiting.len() });
-                pruning.grace_end = Some(since.saturating_add(GRACE_S));
-                pruning.waiting = waiting;
                 kept.extend(formerly);
+                if pool.is_settled {
+                    rule.next = Some(NextRule { keep: keep.clone(), since, count: waiting.len() });
+                    pruning.grace_end = (!waiting.is_empty()).then(|| since.saturating_add(GRACE_S));
+                    pruning.waiting = waiting;
+                }
             }
+        }
+        if rule.keep == *former {
+            rule.since = recorded.map_or(0, |recorded| recorded.since);
         }
         for backup in &pool.all {
             let stays = kept.contains(&backup.id());
@@ -201,6 +236,37 @@ impl Pruning {
 }
 
 impl Manifest {
+    /// Has each rule count as changed, so that it announces what it removes, and waits a day.
+    pub fn restart_rules(&mut self, now: u64) {
+        for rule in &mut self.rules {
+            rule.keep = None;
+            rule.since = now;
+            rule.next = None;
+        }
+    }
+
+    /// Whether a rule is in force that removes backups.
+    pub fn prunes(&self) -> bool {
+        self.rules.iter().any(|rule| rule.keep.is_some() || rule.next.is_some())
+    }
+
+    /// Whether this owner prunes the backups of a volume.
+    pub fn has_rule(&self, owner: &Owner, volume_id: &String) -> bool {
+        self.rules.iter().any(|rule| rule.owner == *owner && rule.volume_ids.contains(volume_id))
+    }
+
+    /// Whether this owner has a backup.
+    pub fn has_owner(&self, owner: &Owner) -> bool {
+        self.images.iter().any(|image| image.owner.as_ref() == Some(owner))
+    }
+
+    /// Gives the backups and the rules of the owner `from` to its successor.
+    pub fn hand_over(&mut self, from: &Owner, to: &Owner) {
+        let of_images = self.images.iter_mut().filter_map(|image| image.owner.as_mut());
+        let all = of_images.chain(self.rules.iter_mut().map(|rule| &mut rule.owner));
+        all.filter(|owner| *owner == from).for_each(|owner| owner.clone_from(to));
+    }
+
     /// Gives up the backups with these ids. Those of the `listed` ones that have expired, and stand in for damaged
     /// ones, are kept again. A closed branch stays closed.
     pub(crate) fn delete(&mut self, listed: &BTreeSet<PointId>, ids: &[PointId]) {

@@ -122,6 +122,15 @@ pub(crate) fn rebuild(directory: &Directory, names: &BTreeSet<String>) -> Result
     Ok(assemble(labels, bare))
 }
 
+impl Manifest {
+    /// The manifest that these labels give without any file; `None` if none of them is sound.
+    pub fn of_labels(labels: &[Vec<u8>]) -> Option<Self> {
+        let labels = labels.iter().filter_map(|json| Label::parse(json));
+        let by_file = BTreeMap::from_iter(labels.map(|label| (label.image.file.clone(), label)));
+        assemble(by_file.into_values().collect(), Vec::new())
+    }
+}
+
 /// What the name and the header of a file say. No hash vouches for it, and no rule removes it.
 fn from_header(directory: &Directory, file: &str) -> Result<Option<Image>> {
     let Some(mut image) = from_name(file) else { return Ok(None) };

@@ -90,6 +90,9 @@ pub(crate) struct Rule {
     pub(crate) volume_ids: Vec<String>,
     /// `None` keeps all.
     pub(crate) keep: Option<Retention>,
+    /// When it has taken its place, in seconds since 1970. An earlier consent was to another change.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) since: u64,
     /// The changed rule that waits for the end of its grace.
     pub(crate) next: Option<NextRule>,
 }
@@ -375,8 +378,8 @@ impl Manifest {
         }
     }
 
-    /// [Settles](Self::settle) a change, and returns the content of the file. Fails if that could not be read.
-    pub(crate) fn encode(&mut self, format: Format) -> Result<String> {
+    /// Settles a change, and returns the content of the file. Fails if that could not be read.
+    pub fn encode(&mut self, format: Format) -> Result<String> {
         self.check()?;
         self.settle(format);
         let mut text = serde_json::to_string(self)?;
@@ -412,7 +415,7 @@ impl Manifest {
     }
 
     /// Reads a manifest.
-    pub(crate) fn parse(json: &[u8]) -> Result<Self> {
+    pub fn parse(json: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
@@ -460,7 +463,7 @@ impl Manifest {
     }
 
     /// The images by their instants, oldest first.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = Backup<'_>> {
+    pub fn groups(&self) -> impl Iterator<Item = Backup<'_>> {
         self.images.chunk_by(|one, next| one.id == next.id).map(Backup)
     }
 

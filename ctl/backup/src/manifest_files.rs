@@ -115,7 +115,9 @@ impl ManifestFiles {
         for entry in fs::read_dir(&self.dir).with_context(unreadable)? {
             let name = entry.with_context(unreadable)?.file_name();
             let name = name.to_string_lossy();
-            let is_draft = name.starts_with("manifest") && name.ends_with(".partial") && !name.contains('@');
+            let is_draft = [FIRST, COPY].iter().any(|file| name.starts_with(file))
+                && name.ends_with(".partial")
+                && !name.contains('@');
             if is_draft && !name.starts_with(&self.prefix) {
                 drafts.push(self.dir.join(&*name));
             }

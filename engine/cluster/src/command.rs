@@ -485,6 +485,7 @@ impl ClusterOp {
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),
             Self::Backup(op) => op.level(),
+            Self::Plan(PlanOp::Replace(..)) => Level::BRANCHES,
             Self::Plan(_) => Level::PLANS,
             Self::Grant { .. } | Self::Life(..) => Level::FLEET,
             Self::Placement(op) => op.level(),

@@ -1,12 +1,15 @@
 //! The rules for the findings about backups, and about what is not protected.
 
+use std::collections::BTreeSet;
+
 use blkrepl_cluster::Level;
 use blkrepl_core::mutation::{Mutation, mutated};
 
+use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
-use super::{FindingKind as K, listed};
 use crate::backups::{Guard, OpenFork, Removal, TargetStatus};
+use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
 use crate::time::span;
@@ -19,7 +22,7 @@ const GROUP_MAX: usize = 16;
 type Rule<'a> = &'a dyn Fn(&str, &TargetStatus) -> Option<Found>;
 
 /// The findings about the backups of one volume. Each tells of one target, and names the others with the same trouble.
-pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> {
+pub(super) fn of_volume(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -> Vec<Found> {
     let name = &volume.name;
     let mut found = Vec::new();
     let has_targets = status.feature_level >= Level::PLANS.into();
@@ -48,10 +51,10 @@ pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> 
     if is_excused() {
         return found;
     }
-    found.extend(lost(status, volume));
+    found.extend(lost(groups, volume));
     let is_told = volume.lost_protection.contains_key(&Guard::Backups);
     if (status.requires_backups || is_left_out()) && !volume.has_regular_backups() && !is_told {
-        let advice = format!("`{}` makes one", plan_command(status, name, &[name]));
+        let advice = format!("`{}` makes one", groups.plan_command(name, &[name]));
         found.push((K::Unprotected, format!("volume {name} has no backup plan"), advice));
     }
     found
@@ -63,43 +66,28 @@ pub fn quoted(path: &str) -> String {
     if is_plain { path.into() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
-/// The command that makes a new plan for the service of the volume `name`, or else for these `volumes`.
-fn plan_command(status: &StatusView, name: &String, volumes: &[&String]) -> String {
-    let user = status.services.iter().find(|service| service.volumes.contains(name));
-    let subject = user.map_or(name, |user| &user.name);
-    // A plan keeps its name when its volume is renamed.
-    let is_taken =
-        status.volumes.iter().flat_map(VolumeView::targets).any(|it| it.plan.as_ref() == Some(subject));
-    let plan = if is_taken { format!("{subject}-new") } else { subject.clone() };
-    let flag = match user {
-        Some(_) if is_taken => format!(" --service {subject}"),
-        None if is_taken || volumes.len() > 1 => {
-            format!(" --volumes {}", Vec::from_iter(volumes.iter().map(|it| it.as_str())).join(","))
-        }
-        _ => String::new(),
-    };
-    format!("blkrepl backup plan {plan}{flag} --to DIR")
-}
-
-fn lost(status: &StatusView, volume: &VolumeView) -> Option<Found> {
+fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let name = &volume.name;
     let lost = &volume.lost_protection;
-    let backed_up_with = || {
-        let had_the_same =
-            |it: &&VolumeView| it.lost_protection.get(&Guard::Backups) == lost.get(&Guard::Backups);
-        let group = Vec::from_iter(status.volumes.iter().filter(had_the_same).map(|it| &it.name));
-        if group.len() <= GROUP_MAX { group } else { vec![name] }
-    };
+    let group = groups.lost_with(volume);
+    let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
+    let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(plan, name));
+    let new_plan = groups.plan_command(name, group);
     let command = |guard: &Guard| match guard {
-        Guard::Backups => format!("`{}`", plan_command(status, name, &backed_up_with())),
-        Guard::Schedule => format!("`blkrepl snapshot schedule {name} --keep RULES`"),
-        Guard::Mirror => "`blkrepl mirror --help`".into(),
-        Guard::Grants => format!("`blkrepl volume grant {name} --to HOST`"),
+        Guard::Backups | Guard::Group => join.as_ref().unwrap_or(&new_plan).clone(),
+        Guard::MoreBackups => new_plan.clone(),
+        Guard::Schedule => format!("blkrepl snapshot schedule {name} --keep RULES"),
+        Guard::Mirror => "blkrepl mirror --help".into(),
+        Guard::Grants => format!("blkrepl volume grant {name} --to HOST"),
     };
-    let text =
-        format!("volume {name} has lost what protected its data: {}", listed(&Vec::from_iter(lost.values())));
-    let commands = Vec::from_iter(lost.keys().map(command)).join(", ");
-    let advice = format!("set that up again: {commands}");
+    let words = |(guard, words): (&Guard, &String)| match guard {
+        Guard::Group => format!("backups at one instant with the other volumes of plan {words}"),
+        _ => words.clone(),
+    };
+    let all = Vec::from_iter(lost.iter().map(words)).join(", ");
+    let text = format!("volume {name} has lost what protected its data: {all}");
+    let commands = BTreeSet::from_iter(lost.keys().map(|guard| format!("`{}`", command(guard))));
+    let advice = format!("set that up again: {}", Vec::from_iter(commands).join(", "));
     (!lost.is_empty()).then_some((K::ProtectionLost, text, advice))
 }
 
@@ -147,7 +135,8 @@ fn rule_changed(name: &str, target: &TargetStatus) -> Option<Found> {
         return None;
     }
     let text = format!(
-        "the changed rule --keep {keep} removes {count} of the backups of volume {name} in {} after {}",
+        "the changed rule --keep {keep} of {} removes {count} of the backups of volume {name} in {} after {}",
+        plan.as_ref().map_or("a timer or script".into(), |plan| format!("plan {plan}")),
         target.place,
         when::shown(*time)
     );
@@ -301,9 +290,24 @@ mod tests {
         for plan in [None, Some("db")] {
             status.volumes[0].backup.as_mut().unwrap().targets[0].plan = plan.map(Into::into);
             assert_eq!(
-                of_volume(&status, &status.volumes[1]).first().map(|it| it.0),
+                of_volume(&status, &Groups::of(&status), &status.volumes[1]).first().map(|it| it.0),
                 plan.map(|_| K::Unprotected)
             );
         }
+    }
+
+    #[test]
+    fn the_advice_after_lost_backups_names_the_whole_group_and_a_free_plan() {
+        let mut status = cluster(3);
+        for volume in &mut status.volumes[..2] {
+            volume.lost_protection.insert(Guard::Backups, "backup plan v00".into());
+        }
+        let advice = |status: &StatusView| lost(&Groups::of(status), &status.volumes[0]).unwrap().2;
+        assert!(advice(&status).contains("`blkrepl backup plan v00 --volumes v00,v01 --to DIR`"));
+        protect(&mut status.volumes[2]);
+        status.volumes[2].backup.as_mut().unwrap().targets[0].plan = Some("v00".into());
+        assert!(advice(&status).contains("`blkrepl backup plan v00-new --volumes v00,v01 --to DIR`"));
+        status.volumes[0].lost_protection.insert(Guard::Group, "v00".into());
+        assert!(advice(&status).ends_with(": `blkrepl backup plan v00 --volumes v02,v00`"));
     }
 }

@@ -12,6 +12,7 @@ use super::listed;
 use super::mirrors::{self, is_standby, mirror_of};
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::devices::DeviceTrouble;
+use crate::groups::Groups;
 use crate::jobs::{JobState, JobView};
 use crate::paths::{PathState, PathView};
 use crate::services::{InstanceView, ServiceState, ServiceView};
@@ -38,7 +39,12 @@ pub fn judge_with_record(
     let none = Losses::new();
     let (if_it_dies, of_zones) = losses.unzip();
     let if_zone_dies = of_zones.unwrap_or_default();
-    let mut judge = Judge { status, losses: if_it_dies.as_ref().unwrap_or(&none), found: Vec::new() };
+    let mut judge = Judge {
+        status,
+        groups: Groups::of(status),
+        losses: if_it_dies.as_ref().unwrap_or(&none),
+        found: Vec::new(),
+    };
     judge.cluster();
     for (subject, (kind, text, advice)) in super::zones::of(status, judge.losses, &if_zone_dies) {
         judge.add(kind, &subject, text, advice);
@@ -73,6 +79,7 @@ fn waits(volume: &VolumeView) -> String {
 
 struct Judge<'a> {
     status: &'a StatusView,
+    groups: Groups<'a>,
     losses: &'a Losses,
     found: Vec<Finding>,
 }
@@ -273,8 +280,12 @@ impl Judge<'_> {
         }
         if let Some(duty) = node.duty {
             let state = if duty == Duty::Leaving { "leaving" } else { "drained" };
+            let replicas = || self.status.volumes.iter().flat_map(|volume| &volume.replicas);
             let advice = match self.status.jobs.iter().find(|job| job.node.as_ref() == Some(name)) {
                 Some(job) => format!("{}, is not done yet; see `blkrepl job list`", job.title()),
+                None if node.closed && replicas().any(|replica| replica.node == *name) => format!(
+                    "it still has replicas; repeat `blkrepl node empty {name}`, or type `blkrepl node undrain {name}`"
+                ),
                 None if node.closed => {
                     format!(
                         "it was emptied; remove it, or let it have replicas again: `blkrepl node undrain {name}`"
@@ -323,8 +334,15 @@ impl Judge<'_> {
                 format!("free space on {node} first, or mend its disk; no restart is needed"),
             );
         }
-        // The command is attached while it writes.
-        if let Some(fill) = volume.fill.as_ref().filter(|fill| !fill.is_finished && volume.attached.is_none())
+        // The command is attached while it writes. Its attachment outlasts it by a minute if its node has died with it.
+        let has_ended = || {
+            let has_jobs = self.status.feature_level >= blkrepl_cluster::Level::JOBS.into();
+            volume.attached.is_none()
+                || has_jobs
+                    && volume.fill.as_ref().is_some_and(|fill| fill.before.is_some())
+                    && self.status.jobs.iter().all(|job| !job.volumes.contains(name))
+        };
+        if let Some(fill) = volume.fill.as_ref().filter(|fill| !fill.is_finished && has_ended())
             && fill.job.as_ref().is_none_or(|job| job.failure.is_some())
         {
             let text =
@@ -370,7 +388,7 @@ impl Judge<'_> {
         let has_recovery_point = mirror.is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
         for (kind, text, advice) in super::protection::of(volume, has_recovery_point)
             .into_iter()
-            .chain(super::backups::of_volume(self.status, volume))
+            .chain(super::backups::of_volume(self.status, &self.groups, volume))
             .chain(super::checksums::of(volume, mirror))
         {
             self.add(kind, name, text, advice);
@@ -382,7 +400,7 @@ impl Judge<'_> {
             self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice);
         } else if !volume.serving && !rolls_back {
             let note = volume.note.as_deref().unwrap_or("it has no primary");
-            let advice = crate::recovery::way_back(self.status, volume)
+            let advice = crate::recovery::way_back(self.status, &self.groups, volume)
                 .map_or(why.clone(), |way| format!("{way}; {why}"));
             self.add(K::NotServed, name, format!("volume {name} is not served: {note}"), advice);
         } else if volume.replicas.len() > 1 {

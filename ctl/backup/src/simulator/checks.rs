@@ -61,7 +61,8 @@ impl World {
         let has_waited = rule
             .and_then(|rule| rule.next.as_ref())
             .is_some_and(|next| Some(&next.keep) == terms.keep.as_ref() && now >= next.since + GRACE_S);
-        let former = rule.filter(|rule| rule.keep != terms.keep && !terms.has_consent && !has_waited);
+        let former =
+            rule.filter(|rule| rule.keep != terms.keep && !terms.has_consent(Some(rule), now) && !has_waited);
         let listed = Listing::of(before, &self.target.faults, self.may_record).backups;
         let own = Vec::from_iter(listed.iter().map(|backup| &backup.0[0]).filter(|image| is_own(image)));
         let times = Vec::from_iter(own.iter().map(|image| image.time));
@@ -110,10 +111,15 @@ impl World {
             self.reach("healthy");
             let machine = &self.machines[at];
             let promise = machine.plan.interval() * 3 / 2;
+            // A backup may bear the time of the other site's clock. It is no older than a backup that it goes on from.
+            let is_recent = |image: &Image| {
+                self.target.manifest.images.iter().any(|dated| {
+                    dated.time.abs_diff(machine.clock(self.now)) <= promise
+                        && self.goes_on(image.id.0 as usize, dated)
+                })
+            };
             let is_good = chosen.iter().flatten().any(|image| {
-                self.goes_on(machine.content, image)
-                    && self.listing().is_whole(image)
-                    && image.time.abs_diff(machine.clock(self.now)) <= promise
+                self.goes_on(machine.content, image) && self.listing().is_whole(image) && is_recent(image)
             });
             let file = || chosen.map(|image| image.map(|image| image.file));
             return demand(is_good, "B2", || {

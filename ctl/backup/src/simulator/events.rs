@@ -70,7 +70,8 @@ impl World {
         let terms = keep.map(|keep| Terms {
             owner: owner.clone(),
             keep: Some(keep),
-            has_consent: false,
+            consent: None,
+            every_s: None,
             has_plan: true,
         });
         let every_s = if let Owner::Timer(every_s) = owner { Some(every_s) } else { None };
@@ -147,6 +148,9 @@ impl World {
         let follows = other.is_source || other.era != source.era;
         if other.era > source.era || !source.is_source {
             return;
+        }
+        if follows {
+            other.ancestry.forget_restores();
         }
         other.is_source = !follows;
         other.content = source.content;

@@ -62,6 +62,15 @@ fn seeds_are_clean() {
     }
 }
 
+/// They have found a restore that outlasted `mirror follow`, good health while all branches were closed, and a branch
+/// that went on after the mirror had overwritten its volume.
+#[test]
+fn the_seeds_that_once_failed_are_clean() {
+    for seed in [9, 13, 31, 5014] {
+        assert_eq!(run(seed).err(), None);
+    }
+}
+
 #[test]
 fn each_rule_catches_its_mutation() {
     for (mutation, rule) in [(Mutation::B1, "B1"), (Mutation::B2, "B2"), (Mutation::B3, "B3")] {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::backups::{AncestryView, Deed, MirrorTerm};
-use blkrepl_api::plans::{GRACE_S, PlanSettings, is_due};
+use blkrepl_api::plans::{PlanSettings, is_due};
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::state::ancestry::Ancestry;
@@ -107,9 +107,14 @@ impl Machine {
         format!("volume-{}", self.site)
     }
 
-    fn plan_terms(&self, now: u64) -> Terms {
-        let has_consent = self.consent.is_some_and(|time| time.abs_diff(self.clock(now)) < GRACE_S);
-        Terms { owner: Owner::Plan(PLAN.into()), keep: self.plan.keep.clone(), has_consent, has_plan: true }
+    fn plan_terms(&self) -> Terms {
+        Terms {
+            owner: Owner::Plan(PLAN.into()),
+            keep: self.plan.keep.clone(),
+            consent: self.consent,
+            every_s: Some(self.plan.interval()),
+            has_plan: true,
+        }
     }
 }
 
@@ -220,10 +225,12 @@ impl World {
     /// Tells a machine's cluster what the target holds. An operator's check `accepts` that backups have vanished.
     pub(super) fn look(&mut self, at: usize, accepts: bool) {
         let evidence = [self.evidence(at)];
-        let survey = self.survey(at);
-        let mut holding = survey.holding(&evidence[0], &evidence);
-        if !accepts {
-            Survey::compare(&mut holding, &self.machines[at].record.holding, true);
+        let mut holding = self.survey(at).holding(&evidence[0], &evidence);
+        Survey::compare(&mut holding, &self.machines[at].record.holding, true);
+        if accepts && holding.has_vanished {
+            let now = self.machines[at].clock(self.now);
+            self.change(|manifest| manifest.restart_rules(now));
+            holding = self.survey(at).holding(&evidence[0], &evidence);
         }
         self.machines[at].record.holding = holding;
     }
@@ -232,7 +239,7 @@ impl World {
     pub(super) fn turn(&mut self, at: usize, mishap: Option<Mishap>) -> Checked {
         self.look(at, false);
         let machine = &self.machines[at];
-        let terms = machine.plan_terms(self.now);
+        let terms = machine.plan_terms();
         let last = self.survey(at).last_lasting(&[self.evidence(at)], &terms).map(Backup::time);
         if is_due(&machine.plan, last, machine.clock(self.now)) {
             let every_s = Some(machine.plan.interval());
@@ -352,6 +359,10 @@ impl World {
 
     fn prune(&mut self, at: usize, terms: &Terms) -> Checked {
         if self.machines[at].record.holding.has_vanished {
+            if self.target.manifest.prunes() {
+                let now = self.machines[at].clock(self.now);
+                self.change(|manifest| manifest.restart_rules(now));
+            }
             return Ok(());
         }
         let pruning =
@@ -379,13 +390,15 @@ impl World {
     /// Restores a backup in place. A restore that finds the target `is_busy` leaves the manifest alone.
     pub(super) fn restore(&mut self, at: usize, image: &Image, is_busy: bool) {
         self.tell(format_args!("machine {at} restores {}", image.file));
+        let was_lost = image.id.0.is_multiple_of(3);
         let history = History::of(&self.target.manifest);
-        let restored = history.restore(image, image.id);
+        let restored = history.restore(image, image.id, was_lost);
         let machine = &mut self.machines[at];
         // The operator has seen the later backups of that branch, and passes them over on purpose.
         self.overwritten
             .insert(self.parents.len(), std::mem::replace(&mut machine.content, self.parents.len()));
-        self.parents.push(history.head(image).unwrap_or(image).id.0 as usize);
+        let head = if was_lost { None } else { history.head(image) };
+        self.parents.push(head.unwrap_or(image).id.0 as usize);
         machine.ancestry.note(self.target.manifest.id.clone(), machine.lineage, Deed::Restored(restored));
         if !is_busy {
             self.change(|manifest| manifest.choose_branches(std::slice::from_ref(&image.file)));

@@ -173,3 +173,56 @@ fn the_lock_of_a_deleted_file_does_not_count() {
     let _other = take(open()).unwrap();
     assert!(take(waiting).unwrap_err().to_string().contains("emptied"));
 }
+
+#[test]
+fn the_rule_of_a_machine_that_has_gone_back_waits_for_its_grace_after_the_fork_is_settled() {
+    let Some((_top, mut rig)) = Rig::new("backup_stale_rule", 1 << 20) else { return };
+    rig.keep = Some("1x1h");
+    rig.back_up();
+    let mut stale = rig.clone();
+    rig.keep = Some("99x1h");
+    (0..4).for_each(|_| drop(rig.back_up()));
+    let keep = stale.keep.take().map(|keep| keep.parse().unwrap());
+    let terms = Terms { owner: Owner::Hand, keep, consent: Some(stale.now), every_s: None, has_plan: false };
+    let count = rig.listed().len();
+    // The restore of the newest backup gives the stale machine the bookmarks of the real one.
+    for (evidence, now) in [(stale.evidence(), rig.now), (rig.evidence(), rig.now + HOUR)] {
+        prune(&mut rig.open(), &terms, &[evidence], now).unwrap();
+        assert_eq!(rig.listed().len(), count);
+    }
+    prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now + HOUR + DAY).unwrap();
+    assert_eq!(rig.listed().len(), 1);
+}
+
+#[test]
+fn a_plan_takes_over_no_backup_that_a_timer_of_an_earlier_release_has_made_beside_it() {
+    let Some((_top, mut rig)) = Rig::new("backup_old_timer", 1 << 20) else { return };
+    rig.format = Format::Second;
+    for every_s in [2 * HOUR, HOUR, DAY, HOUR] {
+        rig.every_s = Some(every_s);
+        rig.back_up();
+    }
+    let terms = Terms {
+        owner: Owner::Plan("db".into()),
+        keep: "1x1h".parse().ok(),
+        consent: None,
+        every_s: Some(HOUR),
+        has_plan: true,
+    };
+    prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now).unwrap();
+    assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.every_s)), [Some(DAY), Some(HOUR)]);
+}
+
+#[test]
+fn two_scripts_with_different_rules_remove_nothing_that_the_other_keeps() {
+    let Some((_top, mut rig)) = Rig::new("backup_two_scripts", 1 << 20) else { return };
+    for keep in ["2x1h", "2x1h", "12x1mo", "2x1h", "2x1h", "12x1mo", "2x1h"] {
+        let keep = keep.parse().ok();
+        let terms = Terms { owner: Owner::Hand, keep, consent: None, every_s: None, has_plan: false };
+        let prune = |rig: &Rig| prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now).unwrap();
+        prune(&rig);
+        rig.back_up_only();
+        prune(&rig);
+        assert_eq!(rig.listed()[0].time, 20_000 * DAY + HOUR, "the first of the month is gone");
+    }
+}

@@ -167,12 +167,22 @@ impl Rig {
 
     fn prune(&self, directory: &mut Directory, keep: Option<&str>) {
         let keep = keep.map(|keep| keep.parse().unwrap());
-        let terms = Terms { owner: self.owner(), keep, has_consent: true, has_plan: false };
+        let terms =
+            Terms { owner: self.owner(), keep, consent: Some(self.now), every_s: None, has_plan: false };
         prune(directory, &terms, &[self.evidence()], self.now).unwrap();
     }
 
     /// Lets an hour pass, and does what `blkrepl backup` does.
     fn back_up(&mut self) -> Written {
+        let written = self.back_up_only();
+        let mut directory = self.open();
+        self.prune(&mut directory, self.keep);
+        self.taken.retain(|id, _| directory.manifest().images.iter().any(|image| image.id == *id));
+        written
+    }
+
+    /// The same without pruning.
+    fn back_up_only(&mut self) -> Written {
         self.now += HOUR;
         let mut directory = self.open();
         let mut take = || {
@@ -199,8 +209,6 @@ impl Rig {
         self.bookmarks.push(written.image.id);
         let needed = bookmarks(directory.manifest(), written.image.id);
         self.bookmarks.retain(|id| needed.contains(id));
-        self.prune(&mut directory, self.keep);
-        self.taken.retain(|id, _| directory.manifest().images.iter().any(|image| image.id == *id));
         written
     }
 

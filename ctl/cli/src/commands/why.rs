@@ -1,5 +1,6 @@
 //! `blkrepl why`.
 
+use blkrepl_api::groups::Groups;
 use blkrepl_api::recovery::{self, Recovery};
 use blkrepl_api::why::{self, WhyView};
 use blkrepl_api::{RefusalKind, request};
@@ -60,7 +61,9 @@ impl WhyArgs {
             view => {
                 let mut view = view?;
                 let status = self.node.is_none().then(|| invocation.status()).transpose()?;
-                let way = status.as_ref().and_then(|it| recovery::way_back(it, it.volume(&view.volume)?));
+                let way = status
+                    .as_ref()
+                    .and_then(|it| recovery::way_back(it, &Groups::of(it), it.volume(&view.volume)?));
                 view.reason.extend(way.map(|way| format!("; {way}")));
                 let volume = Some(view);
                 Explained { volume, recovery: status.and_then(|status| Recovery::of_volume(&status, name)) }

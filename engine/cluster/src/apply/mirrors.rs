@@ -9,7 +9,7 @@ use super::services;
 use crate::level::Level;
 use crate::refused::{Refused, User};
 use crate::state::ClusterState;
-use crate::state::ancestry::MirrorPart;
+use crate::state::ancestry::{Ancestry, MirrorPart};
 use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, OFFER_LABEL, Role, Step};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> Result<(), Refused> {
@@ -107,6 +107,15 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     if let Some(next) = next.as_ref().filter(|next| old.role == Role::Promoting && next.role == Role::Source)
     {
         super::protection::follow_promotion(state, next);
+    }
+    if matches!(change, Change::Follow { .. }) {
+        for id in old.owned() {
+            state.ancestry.get_mut(&id).into_iter().for_each(Ancestry::forget_restores);
+        }
+    }
+    if change == Change::Delete && old.role != Role::Source && state.level >= Level::BRANCHES {
+        super::protection::follow_promotion(state, &old);
+        super::protection::leave_shared_targets(state, &old);
     }
     match next {
         Some(next) => state.mirrors.insert(name, next),

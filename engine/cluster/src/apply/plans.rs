@@ -17,12 +17,13 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
     match op {
         PlanOp::Set(name, mut plan) => {
             check(state, &name, &plan)?;
-            if plan.consent.is_some() && state.level < Level::BRANCHES {
+            if (plan.consent.is_some() || plan.former.is_some()) && state.level < Level::BRANCHES {
                 return Err(Refused::NeedsLevel);
             }
             if let Some(old) = state.plans.by_name.remove(&name) {
                 // A repeated command must not hide a failure.
                 plan.trouble = if old.mark == plan.mark { old.trouble.clone() } else { None };
+                plan.former = plan.former.take().or_else(|| old.former.clone());
                 release(state, &old, Some(&plan).filter(|new| new.mark == old.mark).map(|new| &**new));
             }
             state.plans.by_name.insert(name, *plan);
@@ -39,6 +40,19 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
             }
         }
         PlanOp::Require(is_on) => state.plans.are_required = is_on,
+        PlanOp::Replace(..) if state.level < Level::BRANCHES => return Err(Refused::NeedsLevel),
+        PlanOp::Replace(former, name, mut plan) => {
+            plan.former = Some(former.clone());
+            let mut next = state.clone();
+            // Under its new name, the plan keeps the records of its targets.
+            if let Some(old) = next.plans.by_name.remove(&former)
+                && next.plans.by_name.insert(name.clone(), old).is_some()
+            {
+                return Err(Refused::Exists(format!("a plan named {name} exists")));
+            }
+            apply(&mut next, PlanOp::Set(name, plan))?;
+            *state = next;
+        }
     }
     Ok(())
 }
@@ -154,6 +168,28 @@ mod tests {
         assert_eq!((&c.state.plans.by_name["a"].service, &c.state.schedules[0].service), (&None, &None));
         c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
         assert!(c.state.plans.by_name.is_empty() && c.state.schedules.is_empty());
+    }
+
+    #[test]
+    fn a_plan_takes_the_place_of_another_one_in_one_step() {
+        let mut c = cluster();
+        c.must(set("a", plan("/a")));
+        let replace =
+            |name: &str| ClusterOp::Plan(PlanOp::Replace("a".into(), name.into(), Box::new(plan("/a"))));
+        assert_eq!(c.refused(replace("b")), Refused::NeedsLevel.to_string());
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        c.refused(replace("no name"));
+        assert_eq!(Vec::from_iter(c.state.plans.by_name.keys()), ["a"]);
+        c.state
+            .backups
+            .get_or_insert_with(VOL, Default::default)
+            .by_place
+            .insert("/a".into(), Default::default());
+        c.must(replace("b"));
+        assert!(c.state.backups[&VOL].by_place.contains_key("/a"));
+        assert_eq!(Vec::from_iter(c.state.plans.by_name.keys()), ["b"]);
+        c.must(set("b", plan("/a")));
+        assert_eq!(c.state.plans.by_name["b"].former.as_deref(), Some("a"));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::service::Service;
 use crate::state::mirrors::Mirror;
+use crate::state::plans::BackupPlan;
 use crate::state::protection::{Guard, Guards, Place};
 use crate::state::{ClusterState, VolumeRecord};
 
@@ -26,13 +27,13 @@ pub(super) fn follow_volume(
     let Some(new) = new else { return };
     if !has_kept_name {
         let guards = state.protection.fill(&Place::Name(new.name.clone()));
-        // A blank volume has only the name in common with the last one.
-        if old.is_some() || new.fill.is_some() {
+        // A provisioner gives the names of its volumes out again, to guests that have nothing in common.
+        if old.is_some() || new.fill.is_some() || new.life.owner.is_none() {
             state.protection.expect(new.id, guards);
         }
     } else if let Some(old) = old.filter(|old| old.labels != new.labels && new.life.retired.is_none()) {
         let mut guards = state.guards(old);
-        guards.retain(|guard, _| *guard == Guard::Backups);
+        guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups));
         state.protection.expect(new.id, guards);
     }
 }
@@ -66,7 +67,8 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
     has_changed
 }
 
-/// This site has become the source of a mirror, so its volumes should have what those of the far site had.
+/// This site has become the source of a mirror, or has ended it as the standby,
+/// so its volumes should have what those of the far site had.
 pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
     for (key, id) in mirror.keyed() {
         let mut far = mirror.roster.far.iter().flat_map(|far| &far.volumes);
@@ -81,6 +83,21 @@ pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
     }
 }
 
+/// A standby has ended its mirror. A plan that has shared its target with the far site stays out of that target, until
+/// an operator says that this site replaces the other.
+pub(super) fn leave_shared_targets(state: &mut ClusterState, mirror: &Mirror) {
+    let Some(far) = mirror.roster.far.as_ref().and_then(|far| far.site.as_ref()) else { return };
+    let covers = |plan: &BackupPlan| {
+        let mut volumes = mirror.owned().filter_map(|id| state.volumes.get(&id));
+        volumes.any(|volume| state.planned_place(plan, volume).is_some())
+    };
+    let shared =
+        state.plans.by_name.iter().filter(|(_, plan)| far.marks.contains(&plan.mark) && covers(plan));
+    for name in Vec::from_iter(shared.map(|(name, _)| name.clone())) {
+        state.plans.by_name.entry(name).and_modify(|plan| plan.mark.clear());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use blkrepl_core::types::VolumeId;
@@ -91,7 +108,7 @@ mod tests {
     use crate::level::Level;
     use crate::service::VolumeUse;
     use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
-    use crate::state::plans::{BackupPlan, PlanOp, PlanSettings};
+    use crate::state::plans::{PlanOp, PlanSettings};
 
     const COPY: VolumeId = VolumeId(8);
 
@@ -136,6 +153,20 @@ mod tests {
             c.must(ClusterOp::Plan(PlanOp::Remove("b".into())));
             assert_eq!(lost(&c), [], "an operator has ended this plan");
         }
+    }
+
+    #[test]
+    fn one_new_plan_makes_up_neither_for_two_nor_for_a_group() {
+        let mut c = cluster();
+        let other = VolumeId(9);
+        c.state.volumes.insert(other, VolumeRecord { id: other, name: "wal".into(), ..c.vol().clone() });
+        c.must(plan("b", VOL));
+        c.state.plans.by_name.entry("b".into()).and_modify(|plan| plan.volumes.push(other));
+        for (volume, from, to) in [(VOL, "vol0", "old"), (COPY, "copy", "vol0")] {
+            c.must(ClusterOp::RenameVolume { volume, from: from.into(), to: to.into() });
+        }
+        c.must(plan("c", COPY));
+        assert_eq!(lost(&c), [(COPY, "backups by several plans (a, b)".into()), (COPY, "b".into())]);
     }
 
     #[test]

@@ -113,6 +113,11 @@ impl Ancestry {
         self.directories.drain(..self.directories.len().saturating_sub(TARGETS_MAX));
     }
 
+    /// The volume's site follows the far site of its mirror, and so gives up what it has restored.
+    pub fn forget_restores(&mut self) {
+        self.directories.iter_mut().for_each(|known| known.restored = None);
+    }
+
     fn known(&self, directory: &str, lineage: LineageId) -> Option<&InDirectory> {
         self.directories.iter().find(|known| known.directory == directory && known.lineage == lineage)
     }

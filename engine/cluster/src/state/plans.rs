@@ -52,6 +52,9 @@ pub struct BackupPlan {
     /// [`Level::BRANCHES`](crate::Level::BRANCHES).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consent: Option<u64>,
+    /// The name that the plan had before. The backups of that name in its target are the plan's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<String>,
 }
 
 /// How a plan backs up. Times are seconds.
@@ -90,6 +93,8 @@ pub enum PlanOp {
     Trouble(String, Option<Failure>),
     /// Set [`Plans::are_required`].
     Require(bool),
+    /// Give the plan of the first name the second name, and set it.
+    Replace(String, String, Box<BackupPlan>),
 }
 
 impl Plans {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::services::record::short_line;
 use super::{ClusterState, VolumeRecord};
+use crate::listing::listed;
 use crate::shared::Shared;
 
 /// The most vacant places that are remembered.
@@ -26,10 +27,20 @@ pub enum Guard {
     Mirror,
     /// Only some hosts may write.
     Grants,
+    /// Several plans back the volume up.
+    MoreBackups,
+    /// A plan backs the volume up at one instant with others. Its words are the plan's name.
+    Group,
 }
 
 /// Some kinds of protection, each in words, such as "the backup plan db".
 pub type Guards = BTreeMap<Guard, String>;
+
+/// The words of [`Guard::MoreBackups`] for these plans.
+#[must_use]
+pub fn more_backups(plans: &[&String]) -> String {
+    format!("backups by several plans ({})", listed(plans))
+}
 
 /// What a volume was known by.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,9 +109,14 @@ impl ClusterState {
     /// What protects a volume now.
     #[must_use]
     pub fn guards(&self, volume: &VolumeRecord) -> Guards {
-        let planned = self.plans.by_name.iter().find_map(|(name, plan)| {
-            Some(format!("the backup plan {name} to {}", self.planned_place(plan, volume)?))
-        });
+        let plans = self.plans.by_name.iter();
+        let plans = Vec::from_iter(
+            plans.filter_map(|(name, plan)| Some((name, plan, self.planned_place(plan, volume)?))),
+        );
+        let planned = plans.first().map(|(name, _, place)| format!("the backup plan {name} to {place}"));
+        let names = Vec::from_iter(plans.iter().map(|(name, ..)| *name));
+        let group =
+            plans.iter().find(|(_, plan, _)| plan.volumes.len() > 1).map(|(name, ..)| (*name).clone());
         let timed = || {
             let targets = self.backups.get(&volume.id)?.targets();
             let (place, _) = targets.iter().find(|(_, target)| target.interval_s.is_some())?;
@@ -111,6 +127,8 @@ impl ClusterState {
             (Guard::Backups, planned.or_else(timed)),
             (Guard::Schedule, schedule.map(|it| format!("a snapshot schedule that keeps {}", it.keep))),
             (Guard::Mirror, self.mirror_of(volume.id).map(|(name, _)| format!("the mirror {name}"))),
+            (Guard::MoreBackups, (names.len() > 1).then(|| more_backups(&names))),
+            (Guard::Group, group),
             (Guard::Grants, volume.grants.as_ref().map(|_| "grants".into())),
         ];
         all.into_iter().filter_map(|(guard, words)| Some((guard, words?))).collect()

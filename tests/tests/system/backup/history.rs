@@ -97,7 +97,8 @@ fn a_rollback_or_a_lost_bookmark_asks_nothing_and_a_target_that_goes_back_is_not
         let next = must("backup vol0 --to DIR --keep 1x1s")?;
         ensure!(items(&next["pruned"]).is_empty(), "a lost pin has cost a backup: {next}");
         findings(cluster, &["backup_damaged"])?;
-        must("backup check DIR")?;
+        let told = finish(command(cluster, "n1", dir, "backup check DIR"))?.ok()?.stderr;
+        ensure!(told.contains("PINS HAVE VANISHED"), "{told}");
 
         ["manifest.json", "manifest-copy.json"]
             .iter()
@@ -125,6 +126,12 @@ fn a_name_goes_to_another_volume_only_if_the_cluster_knows_both() {
             must(cluster, "volume create x --size 1MiB")?;
             ensure!(!has_forked(cluster)?);
         }
+        let rename = |cluster: &Cluster, from: &str, to: &str| {
+            wait_for("the name", SYNC_LIMIT, || must(cluster, &format!("volume rename {from} --to {to}")))
+        };
+        rename(cluster, "x", "third")?;
+        rename(cluster, "second", "x")?;
+        ensure!(!has_forked(cluster)?, "a volume that gets its name back has not gone back in time");
         while_stopped(cluster, |home, name| {
             // The image may be older than the count of writes.
             let _absent = fs::remove_file(home.join("x.writes"));

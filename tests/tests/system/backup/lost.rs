@@ -69,3 +69,46 @@ fn a_volume_whose_only_node_is_dead_is_restored_on_another_and_that_node_follows
         cluster.compare_replicas().and_then(|()| check_volume(cluster, "vol0", &good))
     });
 }
+
+#[test]
+fn a_lost_volume_is_restored_although_its_service_is_enabled() {
+    with_backups("backup_lost_served", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let mut model = Model::blank("vol0", MIB, 1);
+        cluster.must("move vol0 --to n2")?;
+        cluster.must("volume remove-replica vol0 --on n1 --yes")?;
+        model.change(cluster, &[(0, MIB)], &[])?;
+        json(command(cluster, "n2", &top.join("db"), "backup vol0 --to DIR"))?;
+        describe_shop(cluster, "create --stopped", &["vol0"])?;
+        // No node runs services, so the service stays enabled and waits.
+        let start = serde_json::json!({"op": "service", "name": "shop", "action": "start"});
+        blkrepl_tests::status::ask::<Value>(&cluster.node("n1")?.admin, &start)?;
+        cluster.kill("n2")?;
+        let restored = shell(cluster, "n1", top, &advised(cluster, "n1")?)?;
+        ensure!(restored.stderr.contains("stopping service shop"), "{}", restored.stderr);
+        ensure!(restored.stdout.contains("vol0 in place"), "{}", restored.stderr);
+        check_volume(cluster, "vol0", &model.content)
+    });
+}
+
+#[test]
+fn the_newest_backup_of_a_lost_volume_outlasts_the_restore_of_an_older_one() {
+    with_backups("backup_lost_older", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("db");
+        cluster.must("move vol0 --to n2")?;
+        cluster.must("volume remove-replica vol0 --on n1 --yes")?;
+        let back_up =
+            |cluster: &Cluster, node| json(command(cluster, node, dir, "backup vol0 --to DIR --keep 7x1y"));
+        let [first, newest] = [back_up(cluster, "n2")?, back_up(cluster, "n2")?];
+        cluster.kill("n2")?;
+        advised(cluster, "n1")?;
+        json(command(
+            cluster,
+            "n1",
+            dir,
+            &format!("restore --from DIR --at {} --in-place --lost", file_of(&first)),
+        ))?;
+        back_up(cluster, "n1")?;
+        ensure!(listed(dir)?.iter().any(|backup| backup["id"] == newest["id"]), "{:?}", listed(dir)?);
+        findings(cluster, &[]).map(drop)
+    });
+}

@@ -29,6 +29,10 @@ fn a_rule_removes_only_its_owners_backups_and_a_changed_one_waits_for_a_yes() {
             let told = must(&format!("backup plan vol0 --keep 1x1s{flag}"))?;
             ensure!(text(&told["text"]).contains(&format!("REMOVES {} of", count - 1)), "{told}");
         }
+        must("backup plan vol0 --off")?;
+        let told = must("backup plan vol0 --to DIR --keep 1x1s --yes --dry-run")?;
+        ensure!(text(&told["text"]).contains(&format!("would remove {} of", count - 1)), "{told}");
+        must("backup plan vol0 --to DIR --keep 1x1s --every 366d")?;
         let advice = findings(cluster, &["backup_rule_changed"])?.remove(0)["advice"].take();
         let (keep, remove) = text(&advice).split_once(", and").context("one way")?;
         follow(cluster, keep)?;
@@ -110,9 +114,15 @@ fn a_command_with_more_volumes_is_another_owner_and_a_name_means_its_present_vol
         (0..3).try_for_each(|_| must("backup vol0 --to DIR --keep 99x1s").map(drop))?;
         must("backup vol0,wal --to DIR --keep 1x1s")?;
         ensure!(listed(dir)?.len() == 4, "{:?}", listed(dir)?);
+        let by_hand = must("backup vol0 --to DIR")?;
+        must("backup vol0 --to DIR --keep 1x1s --yes")?;
+        ensure!(listed(dir)?.iter().any(|it| it["id"] == by_hand["id"]), "a script has removed {by_hand}");
 
         model.touch(cluster)?;
         must("restore --from DIR --volume vol0 --as new")?;
+        let jobs = must("job list")?;
+        let typed = text(&items(&jobs)[0]["command"]);
+        ensure!(typed.contains(" --exactly --volume vol0 --as new --from '"), "{typed}");
         wait_for("the name", SYNC_LIMIT, || must("volume rename vol0 --to old"))?;
         wait_for("the name", SYNC_LIMIT, || must("volume rename new --to vol0"))?;
         must("restore --from DIR --volume vol0 --in-place")?;
@@ -136,6 +146,8 @@ fn a_plan_that_a_file_renames_does_not_take_an_empty_mount_point() {
         finish(command(cluster, "n1", &file, "apply DIR --delete --yes"))?.ok()?;
         refused(&run("backup run nightly")?, &["lacks the plan's mark"])?;
         fs::remove_dir(dir).and_then(|()| fs::rename(top.join("share"), dir))?;
-        run("backup run nightly")?.ok().map(drop)
+        run("backup run nightly")?.ok()?;
+        ensure!(owned(dir, "plan vol0")? == 0 && owned(dir, "plan nightly")? > 0, "{:?}", listed(dir)?);
+        Ok(())
     });
 }

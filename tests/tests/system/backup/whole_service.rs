@@ -70,7 +70,8 @@ fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
         findings(cluster, &[])?;
 
         lose()?;
-        script("blkrepl apply cluster.toml")?;
+        // The file is from before the volumes grew.
+        script("sed -i 's/^size = .*/size = \"512KiB\"/' cluster.toml && blkrepl apply cluster.toml")?;
         let failed = findings(cluster, &["backup_failed"])?.remove(0);
         ensure!(text(&failed["text"]).contains("wal is empty"), "{failed}");
         // As a timer would.

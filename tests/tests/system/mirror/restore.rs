@@ -117,3 +117,29 @@ fn only_the_far_site_shares_a_target_and_an_old_source_forks_its_backups() {
         model.check(fleet, far, "-2")
     });
 }
+
+#[test]
+fn a_standby_that_ends_its_mirror_keeps_out_of_the_shared_target_and_lacks_protection() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_ended", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_ended", [near, far], MIB, |fleet| {
+        let plan = format!(
+            "backup plan shop --volumes db,wal --to {} --every 366d",
+            fleet.home("backups").display()
+        );
+        near.must(fleet, "snapshot schedule db --keep 2x1d")?;
+        near.must(fleet, &plan)?;
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        Model::blank(MIB).check_arrives(fleet, far)?;
+        far.must(fleet, &plan)?;
+        near.kill(fleet)?;
+        wait_for("the end", SYNC_LIMIT, || far.must(fleet, "mirror delete shop --yes"))?;
+        wait_finding(fleet, far, "protection_lost", true)?;
+        refused(&far.ask(fleet, "backup run shop")?, &["another cluster's target", "--replaced"])?;
+        far.must(fleet, "backup plan shop --replaced")?;
+        far.must(fleet, "backup run shop").map(drop)
+    });
+}

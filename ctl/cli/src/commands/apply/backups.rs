@@ -16,7 +16,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     let mut formers = BTreeMap::new();
     for (name, old) in now.plans.iter().filter(|it| draft.options.deletes && !wanted.plans.contains_key(it.0))
     {
-        match wanted.plans.iter().find(|(_, plan)| has_grace && plan.settings.to == old.settings.to) {
+        let mut new = wanted.plans.iter().filter(|(name, _)| has_grace && !now.plans.contains_key(*name));
+        match new.find(|(_, plan)| plan.settings.to == old.settings.to) {
             Some((heir, _)) => drop(formers.insert(heir, name.clone())),
             None => draft.step(Step::Change(BackupUnplan { name: name.clone() }.into())),
         }
@@ -30,7 +31,9 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             draft.places.wrong(&["backup", name, "to"], "another plan has this directory");
         }
         let old = now.plans.get(name);
-        if plan.settings.keep.is_some() && old.is_some_and(|old| old.settings.keep != plan.settings.keep) {
+        let earlier = old.or_else(|| now.plans.get(formers.get(name)?));
+        if plan.settings.keep.is_some() && earlier.is_some_and(|old| old.settings.keep != plan.settings.keep)
+        {
             let when = match (has_grace, draft.present.status.mirrors.is_empty()) {
                 (true, true) => " after a day",
                 (true, false) => " after a day, or at once if a far site has an earlier release",

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use blkrepl_backup::Directory;
+use blkrepl_backup::{Directory, Format};
 use blkrepl_host::args::local_path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
@@ -63,12 +63,30 @@ fn check(invocation: &Invocation, dir: &Path, interrupt: &Interrupt) -> anyhow::
     let findings = blkrepl_backup::check(&directory).context("the backups were not checked")?;
     let _read_only = directory.note_check(blkrepl_api::when::now());
     // Backups may have come and gone meanwhile.
-    let directory = directory.anew()?;
+    let mut directory = directory.reloaded()?;
+    if record::update(invocation, dir, Some(&directory), None) {
+        accept_loss(dir, interrupt).unwrap_or_else(console::err);
+        directory = directory.reloaded()?;
+    }
     record::update(invocation, dir, Some(&directory), Some(&findings));
     let mut view = DirectoryView::of(&directory, Some(&findings.losses));
     view.damaged_files = findings.files;
     ensure!(!view.backups.is_empty(), "{} holds no backup", view.directory);
     Ok(view)
+}
+
+/// A pin may have vanished, too. So the rules first say what they remove.
+fn accept_loss(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<()> {
+    console::err(format_args!(
+        "BACKUPS OR PINS HAVE VANISHED from {}, and this check accepts that. Pin again what has to stay",
+        dir.display()
+    ));
+    let mut directory = Directory::for_writing(dir, Format::First, interrupt)?;
+    if directory.manifest().has_owners() {
+        directory.change(|manifest| manifest.restart_rules(blkrepl_api::when::now()))?;
+        console::err("No rule removes a backup for a day, and health says how many will go then");
+    }
+    Ok(())
 }
 
 fn damaged(view: &DirectoryView) -> usize {

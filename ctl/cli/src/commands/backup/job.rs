@@ -201,6 +201,10 @@ impl<'a> Job<'a> {
     }
 
     fn expire(&self, directory: &mut Directory) -> Result<Pruning> {
+        // Another site may share the directory, and know nothing of the loss.
+        if self.has_gone_back && directory.manifest().prunes() {
+            directory.change(|manifest| manifest.restart_rules(when::now()))?;
+        }
         match &self.terms {
             Some(terms) if !self.has_gone_back => {
                 blkrepl_backup::prune(directory, terms, &self.evidence, when::now())

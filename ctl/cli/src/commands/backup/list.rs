@@ -27,7 +27,7 @@ impl BackupListArgs {
         let view_of = |dir: &Path| {
             let directory = Directory::for_reading(dir, &Interrupt::default())?;
             let view = DirectoryView::of(&directory, None);
-            if view.has_problems() {
+            if view.has_problems() || view.backups.is_empty() {
                 record::update(invocation, dir, Some(&directory), None);
             }
             anyhow::Ok(view)

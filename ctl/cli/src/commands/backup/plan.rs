@@ -1,17 +1,19 @@
 //! `blkrepl backup plan`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use blkrepl_api::checksums::parse_switch;
+use blkrepl_api::health::{is_standby, mirror_of};
 use blkrepl_api::labels::{Labels, parse_new};
-use blkrepl_api::plans::{self, Cycle, GroupView, PlanSpec};
+use blkrepl_api::plans::{self, Cycle, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::parse_period;
-use blkrepl_api::{Done, Refusal, request, when};
+use blkrepl_api::{Done, Refusal, StatusView, VolumeView, request, when};
 use blkrepl_backup::{Directory, Owner, Terms};
 use blkrepl_cluster::{Level, Retention};
 use blkrepl_host::args::local_path;
@@ -128,15 +130,16 @@ impl BackupPlanArgs {
 impl Change {
     fn run(self, invocation: &Invocation, name: String) -> Result<()> {
         let Self { replaced, yes, dry_run, .. } = self;
-        let looks = self.keep.is_some() || yes;
+        let looks = self.keep.is_some() || self.to.is_some() || yes;
         let plan = self.applied(invocation, &name)?;
         let terms = Terms {
             owner: Owner::Plan(name.clone()),
             keep: plan.settings.keep.clone(),
-            has_consent: yes,
+            consent: yes.then(when::now),
+            every_s: Some(plan.settings.interval()),
             has_plan: true,
         };
-        let removals = |removes| removals(invocation, &name, &plan, &terms, removes);
+        let removals = |removes| removals(invocation, &plan, &terms, removes);
         if dry_run {
             plan.check()?;
             let lines = removals("would remove").unwrap_or_else(|| "would remove no backup".into());
@@ -205,34 +208,56 @@ impl Change {
     }
 }
 
-/// What the rule of a changed plan removes from the directories that the plan has now; `None` if nothing.
+/// The directories of a plan, each with the volumes that it would back up there.
+fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>> {
+    let to = &plan.settings.to;
+    let user = |volume: &String| status.services.iter().find(|service| service.volumes.contains(volume));
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for VolumeView { name, labels, .. } in
+        status.volumes.iter().filter(|volume| volume.life.retired.is_none())
+    {
+        let service = || user(name).map(|service| &service.name);
+        let place = if plan.labels.is_empty() {
+            (plan.volumes.contains(name) || plan.service.is_some() && plan.service.as_ref() == service())
+                .then(|| to.clone())
+        } else {
+            let has_labels = plan.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
+            has_labels.then(|| format!("{to}/{}", service().unwrap_or(name)))
+        };
+        if let Some(place) = place
+            && !mirror_of(status, name).is_some_and(is_standby)
+        {
+            groups.entry(place).or_default().push(name.clone());
+        }
+    }
+    groups
+}
+
+/// What the rule of a new or changed plan removes from its directories; `None` if nothing.
 fn removals(
     invocation: &Invocation,
-    name: &str,
     plan: &PlanSpec,
     terms: &Terms,
     removes: &'static str,
 ) -> Option<String> {
-    let old = invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok()?.pop()?;
-    if old.spec.settings.to != plan.settings.to {
-        return None;
-    }
     let (answer, answered) = mpsc::channel();
     let socket = invocation.socket.clone();
+    let plan = plan.clone();
     let terms = terms.clone();
     let look = move || {
         let invocation = Invocation::new(socket, false);
         let status = invocation.status()?;
+        let groups = groups(&plan, &status);
         let mut lines = Vec::new();
-        for GroupView { place, volumes, last, .. } in old.active() {
+        for (place, volumes) in &groups {
+            let mut targets = status.volume(&volumes[0]).into_iter().flat_map(VolumeView::targets);
+            let has_backups = targets.any(|target| target.place == *place && target.holding.count > 0);
             ensure!(
-                last.is_none() || !Directory::is_absent(Path::new(place)),
+                !has_backups || !Directory::is_absent(Path::new(place)),
                 "this node does not have {place}"
             );
             let text = preview(&invocation, &status, volumes, Path::new(place), &terms, removes)?;
-            lines.extend(
-                text.map(|text| if old.groups.len() > 1 { format!("{place}: {text}") } else { text }),
-            );
+            lines.extend(text.map(|text| if groups.len() > 1 { format!("{place}: {text}") } else { text }));
         }
         anyhow::Ok((!lines.is_empty()).then(|| lines.join("\n")))
     };

@@ -55,14 +55,14 @@ pub(super) fn impatient() -> Interrupt {
 
 /// Tells the cluster of this machine, if there is one, what a command has found or left in the directory at `path`.
 /// Without a `directory`, there is none. `findings` are those of an operator's check, which accepts that backups have
-/// vanished.
+/// vanished. Returns true if they have, and that is not accepted.
 pub(super) fn update(
     invocation: &Invocation,
     path: &Path,
     directory: Option<&Directory>,
     findings: Option<&Findings>,
-) {
-    let Ok(status) = client::status(&invocation.socket) else { return };
+) -> bool {
+    let Ok(status) = client::status(&invocation.socket) else { return false };
     let names =
         Vec::from_iter(status.volumes.iter().filter(|it| it.backup.is_some()).map(|it| it.name.clone()));
     // These commands need no cluster, so they wait for none.
@@ -83,6 +83,7 @@ pub(super) fn update(
         }
         None => record.failure(&anyhow::anyhow!("{} has no backups on {}", record.place, status.asked), None),
     }
+    record.has_gone_back()
 }
 
 impl<'a> Record<'a> {
@@ -339,7 +340,7 @@ pub(super) fn check(
     let noted = directory.note_check(when::now());
     // Only now, because the check may have taken hours.
     let status = invocation.partial_status(&Vec::from_iter(names.iter().map(String::as_str)))?;
-    Record::of(invocation, &status, names, path, interrupt).holdings(&directory.anew()?, Some(&findings));
+    Record::of(invocation, &status, names, path, interrupt).holdings(&directory.reloaded()?, Some(&findings));
     noted
 }
 

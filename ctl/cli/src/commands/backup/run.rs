@@ -225,6 +225,11 @@ impl BackupRunArgs {
             record.holdings(&directory, None);
             job.has_gone_back = record.has_gone_back();
             job.ask_volumes(&mut directory, false)?;
+            if let Some(former) = plan.former.clone().map(Owner::Plan)
+                && directory.manifest().has_owner(&former)
+            {
+                directory.change(|manifest| manifest.hand_over(&former, &Owner::Plan(plan.name.clone())))?;
+            }
             let mut taken = match not_due(&job, &directory, plan)? {
                 Some(time) => Taken { skipped: true, time: Some(time), ..Taken::default() },
                 None => job.take(&mut directory)?,
@@ -249,7 +254,8 @@ pub(super) fn terms_of(plan: &PlanView) -> Terms {
     Terms {
         owner: Owner::Plan(plan.name.clone()),
         keep: plan.spec.settings.keep.clone(),
-        has_consent: plan.has_consent(when::now()),
+        consent: plan.consent,
+        every_s: Some(plan.spec.settings.interval()),
         has_plan: true,
     }
 }

@@ -172,7 +172,8 @@ impl TakeArgs {
         let terms = (self.keep.is_some() || self.every.is_some()).then(|| Terms {
             owner: self.owner(),
             keep: self.keep.clone().flatten(),
-            has_consent: self.yes,
+            consent: self.yes.then(when::now),
+            every_s: self.every,
             has_plan: record.has_plan(),
         });
         if let Some(terms) = &terms
@@ -216,6 +217,12 @@ impl TakeArgs {
             .and_then(|()| Directory::for_writing(to, Format::at(status.feature_level), interrupt))
             .map_err(failed)?;
         directory.set_reserve(record.reserve(&directory));
+        // A script with --keep prunes here, and this backup is not the script's.
+        if job.terms.is_none()
+            && job.volumes.iter().any(|it| directory.manifest().has_rule(&Owner::Hand, &it.id))
+        {
+            job.owner = Owner::Run(String::new());
+        }
         // The next backup would hide that the directory has gone back in time.
         if record.is_known() {
             record.holdings(&directory, None);

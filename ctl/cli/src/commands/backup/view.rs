@@ -5,6 +5,7 @@ use std::fs;
 
 use blkrepl_api::health::{listed, quoted};
 use blkrepl_api::overview::words::span;
+use blkrepl_api::protection::is_in_future;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_api::table::table;
@@ -255,7 +256,11 @@ impl DirectoryView {
                 }
                 rows.push(vec![
                     shown,
-                    span(now.saturating_sub(*time)),
+                    if is_in_future(*time, now) {
+                        "in the future".into()
+                    } else {
+                        span(now.saturating_sub(*time))
+                    },
                     volume.clone(),
                     bytes(image.size),
                     kind,

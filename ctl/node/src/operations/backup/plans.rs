@@ -43,19 +43,24 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     }
     let volumes = volumes.iter().map(|volume| volume.id).collect();
     let to = settings.to.clone();
-    let former = state.plans.by_name.get(name).filter(|old| old.settings.keep == settings.keep);
+    let former = state
+        .plans
+        .by_name
+        .get(name)
+        .filter(|old| old.settings.keep == settings.keep && old.settings.to == to);
     let is_confirmed = request.confirmed && state.level >= Level::BRANCHES;
     let consent = if is_confirmed { Some(wall_seconds()) } else { former.and_then(|old| old.consent) };
     let plan = BackupPlan { service, volumes, labels, settings, consent, ..BackupPlan::default() };
-    let op = |mark| ClusterOp::Plan(PlanOp::Set(name.clone(), Box::new(BackupPlan { mark, ..plan.clone() })));
     let replaced =
         request.former.as_ref().filter(|former| *former != name && state.plans.by_name.contains_key(*former));
-    let removal = replaced.map(|former| ClusterOp::Plan(PlanOp::Remove(former.clone())));
-    blkrepl_cluster::judge(
-        &state,
-        ops.config.id,
-        Vec::from_iter(removal.iter().cloned().chain([op(String::new())])),
-    )?;
+    let op = |mark| {
+        let plan = Box::new(BackupPlan { mark, ..plan.clone() });
+        ClusterOp::Plan(match replaced {
+            Some(former) => PlanOp::Replace(former.clone(), name.clone(), plan),
+            None => PlanOp::Set(name.clone(), plan),
+        })
+    };
+    cluster.judge(op(String::new()))?;
     let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
     let mark = match old.filter(|old| old.settings.to == to && !request.replaced) {
@@ -66,9 +71,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
             mark
         }
     };
-    for step in removal.into_iter().chain([op(mark)]) {
-        cluster.submit(step).await?;
-    }
+    cluster.submit(op(mark)).await?;
     let mut text = format!(
         "the cluster backs up {} to {to} every {}, and keeps {}\n{}",
         spec.subject(),

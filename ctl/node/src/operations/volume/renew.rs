@@ -74,7 +74,12 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
         let (location, _) = examine(cluster, &state, record, first, placing).await?;
         steps.push(Purpose::Missing.command(&state, record, first, location));
     }
-    blkrepl_cluster::judge(&state, ops.config.id, steps.clone())?;
+    let mut judged = ClusterState::clone(&state);
+    if *dry_run {
+        // The restore stops the services first.
+        judged.services = Default::default();
+    }
+    blkrepl_cluster::judge(&judged, ops.config.id, steps.clone())?;
     if *dry_run {
         return Ok(done(cluster, volume, text));
     }

@@ -270,8 +270,9 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Re
 fn lowered_wish(state: &ClusterState, record: &VolumeRecord, on: NodeId) -> String {
     let (Some(wish), Some(_)) = (&record.wish, record.replica(on)) else { return String::new() };
     let left = record.replicas.len() - 1;
+    let is_replaced = state.pools.rebuilds.contains_key(&record.id) || !wish.nodes.contains(&on);
     let is_due = wish.copies > record.replicas.len()
-        || wish.copies > left && record.member(on).is_none() && state.pools.rebuilds.contains_key(&record.id);
+        || wish.copies > left && record.member(on).is_none() && is_replaced;
     if !is_due || state.replacement(record).is_some() {
         return String::new();
     }
@@ -466,8 +467,13 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     }
     let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
     let with_points = removal::with_points(&ops.cluster, record).await;
-    let guards =
-        Vec::from_iter(state.guards(record).into_iter().filter(|it| it.0 != Guard::Grants).map(|it| it.1));
+    let guards = Vec::from_iter(
+        state
+            .guards(record)
+            .into_iter()
+            .filter(|it| !matches!(it.0, Guard::Grants | Guard::Group))
+            .map(|it| it.1),
+    );
     let ends = if guards.is_empty() { String::new() } else { format!("; it leaves {}", listed(&guards)) };
     if is_dry {
         let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();

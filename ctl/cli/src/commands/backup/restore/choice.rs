@@ -95,7 +95,13 @@ impl RestoreArgs {
 
     /// The volumes of the newest backup that `--at` allows; `None` if another backup has none of them.
     fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
-        let allowed = all.iter().rfind(|backup| self.allows(backup));
+        // A rebuilt manifest also lists what a killed backup has written of its volumes.
+        let is_torn = |backup: &Backup<'_>| {
+            let names = Vec::from_iter(backup.0.iter().map(|image| image.volume.clone()));
+            let has_more = |other: &Backup<'_>| other.0.len() > names.len() && other.covers(&names);
+            backup.0.iter().any(|image| image.lacks_hash) && all.iter().any(has_more)
+        };
+        let allowed = all.iter().rfind(|backup| self.allows(backup) && !is_torn(backup));
         let newest = allowed.or(all.first())?.0;
         let is_kin = |image: &Image| newest.iter().any(|own| are_kin(own, image));
         all.iter()

@@ -4,6 +4,7 @@ use anyhow::Result;
 use blkrepl_api::backups::{Deed, Guard, Guards};
 use blkrepl_backup::{Directory, Format, History};
 use blkrepl_cluster::Level;
+use blkrepl_cluster::state::protection::more_backups;
 use blkrepl_host::console;
 
 use super::super::points::patiently;
@@ -13,14 +14,14 @@ use super::{Part, Restore};
 impl Restore<'_> {
     /// Records what the unfinished volume of a part will go on from. A volume that comes back in place of a lost one
     /// is also expected to get that one's backups and mirror.
-    pub(super) fn note_descent(&self, part: &Part<'_>) -> Result<()> {
+    pub(super) fn note_descent(&self, part: &Part<'_>, was_lost: bool) -> Result<()> {
         let status = patiently(self.interrupt, || self.invocation.partial_status(&[&part.name]))?;
         let Some(volume) = status.volume(&part.name) else { return Ok(()) };
         if status.feature_level < Level::BRANCHES.into() {
             return Ok(());
         }
         let history = History::of(self.directory.manifest());
-        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0));
+        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0, was_lost));
         let mut had = Guards::new();
         if self.args.names.is_none() && volume.id != part.image.volume_id {
             let setup = description::read(self.directory, self.backup);
@@ -28,6 +29,8 @@ impl Restore<'_> {
             let timed =
                 part.image.every_s.map(|_| format!("regular backups to {}", self.args.from.display()));
             had.extend(planned.or(timed).map(|words| (Guard::Backups, words)));
+            let plans = Vec::from_iter(setup.plans.keys());
+            had.extend((plans.len() > 1).then(|| (Guard::MoreBackups, more_backups(&plans))));
             had.extend(setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}"))));
         }
         Ok(evidence::tell(

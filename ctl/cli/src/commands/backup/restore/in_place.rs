@@ -26,6 +26,7 @@ use blkrepl_transfer::{
     wait_unused,
 };
 
+use super::super::evidence;
 use super::super::points::patiently;
 use super::{Part, Restore, advised, counter};
 
@@ -53,6 +54,15 @@ impl Restore<'_> {
         }));
         for (part, volume) in parts.iter().zip(&volumes).filter(|(_, volume)| is_lost(&status, volume)) {
             plan.push(self.renew(part, volume, true)?);
+        }
+        for volume in volumes.iter().filter(|volume| !volume.serving && !is_lost(&status, volume)) {
+            let name = &volume.name;
+            let text = format!("volume {name} is not served, so the restore waits; see `blkrepl why {name}`");
+            if self.args.confirm.is_dry_run() {
+                plan.push(text);
+            } else {
+                console::err(text);
+            }
         }
         plan.extend(self.check_users(&status, &volumes, &enabled)?);
         if self.args.confirm.is_dry_run() {
@@ -112,10 +122,16 @@ impl Restore<'_> {
              confirm this one by naming the volumes with --as",
             self.which()
         );
+        let is_twin = || {
+            let evidence =
+                evidence::on_record(self.invocation, status, &[volume], self.directory, self.interrupt)?;
+            anyhow::Ok(evidence.iter().any(|it| it.is_of(image)))
+        };
         let is_meant = same.is_some()
             || is_named
             || is_heir
             || is_lost(status, volume)
+            || is_twin()?
             || is_blank(self.invocation, name, volume.size, self.interrupt)?;
         ensure!(is_meant, Refusal::invalid(other));
         let small =
@@ -207,15 +223,15 @@ impl Restore<'_> {
                 part.reader.read(self.args.despite_damage, see).map_err(advised)?;
             }
         }
+        self.begin(parts, services, &Vec::from_iter(lost.iter().map(|(part, _)| &part.name)))?;
         for (part, volume) in lost {
             console::err(self.renew(part, volume, false)?);
         }
-        self.begin(parts, services)?;
         let id = PointId(random_id()?);
         let name = format!("{BEFORE_RESTORE}{}-{:04x}", dated_name(when::now()), id.0 >> 112);
         let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
         for (part, volume) in parts.iter_mut().zip(volumes) {
-            self.note_descent(part)?;
+            self.note_descent(part, !keeps_content(status, volume))?;
             if !keeps_content(status, volume) {
                 let earlier = self.invocation.volume(&volume.name)?.fill.map(|fill| fill.source);
                 self.record(volume, earlier, Some(self.fill_of(part, false)))?;

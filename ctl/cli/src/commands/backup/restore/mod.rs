@@ -147,8 +147,9 @@ impl RestoreArgs {
         blkrepl_backup::check_installed()?;
         let job = &OwnJob::new(invocation)?;
         let interrupt = job.interrupt();
-        let tell =
-            |directory: Option<&Directory>| super::record::update(invocation, &self.from, directory, None);
+        let tell = |directory: Option<&Directory>| {
+            super::record::update(invocation, &self.from, directory, None);
+        };
         let directory = &Directory::for_reading(&self.from, interrupt).inspect_err(|_| {
             if Directory::is_absent(&self.from) {
                 tell(None);
@@ -177,7 +178,7 @@ impl RestoreArgs {
             restore.close_rivals(&parts);
         }
         if directory.listing().problems != problems {
-            tell(directory.anew().ok().as_ref().or(Some(directory)));
+            tell(directory.reloaded().ok().as_ref().or(Some(directory)));
         }
         let (mut lines, services) = filled?;
         let mut volumes = Vec::new();

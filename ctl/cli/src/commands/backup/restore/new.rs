@@ -1,9 +1,10 @@
 //! Restores into new volumes, or into empty ones.
 
 use anyhow::{Result, ensure};
+use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointKind};
-use blkrepl_api::{RefusalKind, StatusView, request};
+use blkrepl_api::{NodeKind, RefusalKind, StatusView, request};
 use blkrepl_host::console;
 use blkrepl_transfer::{Comparer, NewVolume, VolumeWriter, is_blank, points_of};
 
@@ -18,7 +19,7 @@ impl Restore<'_> {
         let setup = description::read(self.directory, self.backup);
         let status = self.invocation.status()?;
         if self.args.names.is_some() {
-            self.begin(parts, &[])?;
+            self.begin(parts, &[], &[])?;
             return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
         }
         let mut empty = Vec::new();
@@ -27,7 +28,7 @@ impl Restore<'_> {
         }
         // A service that `apply` has started on empty volumes fails again and again.
         let mut services = self.enabled_services(&status, &empty)?;
-        let filled = self.begin(parts, &services).and_then(|()| self.fill_all(parts, &setup, &status));
+        let filled = self.begin(parts, &services, &[]).and_then(|()| self.fill_all(parts, &setup, &status));
         self.start(&mut services, parts)?;
         let mut lines = filled?;
         self.drop_stopped(&mut services)?;
@@ -92,7 +93,10 @@ impl Restore<'_> {
             let mut wanted =
                 self.args.placement.request_with_data(name, image.size, || Ok(part.reader.data_bytes()))?;
             self.inherit(&mut wanted, setup.volumes.get(&image.volume), status);
-            let placement = placement_words(&wanted, setup.volumes.get(&image.volume));
+            if self.args.names.is_none() {
+                self.enlarge(&mut wanted, status)?;
+            }
+            let placement = placement_words(&wanted, setup.volumes.get(&image.volume), status);
             let (source, what) = self.source(image);
             let new = NewVolume::plan(self.invocation, wanted, source, what, self.interrupt)?;
             let kept = if new.finished().is_some() { ", which exists already" } else { "" };
@@ -109,6 +113,21 @@ impl Restore<'_> {
             .iter()
             .try_for_each(|part| self.invocation.volume(&part.name)?.unfinished().map_or(Ok(()), Err))?;
         Ok(lines)
+    }
+
+    /// Gives an empty volume the size of its backup. It may be from a cluster file that is older than the backup.
+    fn enlarge(&self, wanted: &mut request::VolumeCreate, status: &StatusView) -> Result<()> {
+        let Some(found) =
+            status.volume(&wanted.volume).filter(|it| it.size < wanted.size && it.fill.is_none())
+        else {
+            return Ok(());
+        };
+        if self.args.confirm.is_dry_run() {
+            wanted.size = found.size;
+            return Ok(());
+        }
+        let resize = request::VolumeResize { volume: found.name.clone(), size: wanted.size };
+        Ok(self.invocation.ask_until_done(&resize.into(), ANSWER_TIMEOUT, None, &mut |_| ()).map(drop)?)
     }
 
     /// Fills each volume while those before it are still unfinished. So none admits clients unless all are filled.
@@ -128,16 +147,23 @@ impl Restore<'_> {
                 self.keep_stopped()?;
             }
             writer.flush()?;
-            self.note_descent(part)?;
+            self.note_descent(part, false)?;
             self.fill(planned)
         };
         volume.fill(content, || Ok(())).map(drop)
     }
 }
 
-/// Tells if a new volume may begin with too few copies, or in another pool than the `old` one.
-fn placement_words(wanted: &request::VolumeCreate, old: Option<&Volume>) -> String {
+/// Tells if a new volume may begin with other copies, or in another pool than the `old` one.
+fn placement_words(wanted: &request::VolumeCreate, old: Option<&Volume>, status: &StatusView) -> String {
     let mut text = String::new();
+    let all = status.nodes.iter().filter(|node| node.kind == NodeKind::Data && !node.closed).count();
+    let had = old.map(|old| old.copies.map_or(old.replicas.len(), usize::from));
+    let is_everywhere =
+        wanted.copies.is_none() && wanted.replicas.is_empty() && status.volume(&wanted.volume).is_none();
+    if is_everywhere && had.is_some_and(|had| had < all) {
+        text += &format!(", with a copy on each of the {all} data nodes; --copies asks for fewer");
+    }
     if let (Some(copies), Some(least)) = (wanted.copies, wanted.min_copies) {
         text += &format!(
             ", with at least {least} of its {copies} copies; the cluster adds the others when it can"

@@ -1,12 +1,15 @@
 //! Begins the job of a restore, stops the services of the volumes that are restored, and starts them again.
 
 use anyhow::Result;
+use blkrepl_api::health::quoted;
 use blkrepl_api::services::{ServiceAction, ServiceState};
+use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, StatusView, request};
 use blkrepl_host::console;
 use blkrepl_transfer::wait_unused;
 
 use super::super::points::patiently;
+use super::super::record;
 use super::{Part, Restore};
 use crate::commands::service::action;
 
@@ -21,14 +24,34 @@ impl Restore<'_> {
         Ok(users.map(|service| service.name.clone()).filter(|name| !stopped.contains(name)).collect())
     }
 
-    /// Begins the job, stops services, and waits until they have left their volumes. If this command is killed, the job
-    /// starts the services again.
-    pub(super) fn begin(&self, parts: &[Part<'_>], services: &[String]) -> Result<()> {
+    /// The command that goes on with this restore. `--from` comes last, so a text that is cut short is no command.
+    fn command(&self, parts: &[Part<'_>]) -> String {
+        let args = self.args;
+        let mut command = format!("restore --at {} --exactly", date(self.backup.time()));
+        command.extend(args.volume.iter().map(|names| format!(" --volume {}", names.join(","))));
+        if args.names.is_some() {
+            let sources = Vec::from_iter(parts.iter().map(|part| &*part.image.volume));
+            command.extend(args.volume.is_none().then(|| format!(" --volume {}", sources.join(","))));
+        }
+        command.extend(args.names.iter().map(|names| format!(" --as {}", names.join(","))));
+        let flags = [
+            (args.in_place, " --in-place"),
+            (args.lost, " --lost"),
+            (args.stopped, " --stopped"),
+            (args.despite_damage, " --despite-damage"),
+            (args.placement.if_missing, " --if-missing"),
+        ];
+        command.extend(flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)));
+        format!("{command} --from {}", quoted(&record::place(&args.from)))
+    }
+
+    /// Begins the job, stops services, and waits until they have left their volumes, unless those are `lost`. If this
+    /// command is killed, the job starts the services again.
+    pub(super) fn begin(&self, parts: &[Part<'_>], services: &[String], lost: &[&String]) -> Result<()> {
         if self.args.confirm.is_dry_run() {
             return Ok(());
         }
-        let in_place = if self.args.in_place { " --in-place" } else { "" };
-        let command = format!("restore --from {}{in_place}", self.args.from.display());
+        let command = self.command(parts);
         let fills = parts.iter().map(|part| part.name.clone()).collect();
         let stops = if self.args.stopped { Vec::new() } else { services.to_vec() };
         self.job.tell("waits until the volumes are free");
@@ -47,6 +70,7 @@ impl Restore<'_> {
             service
                 .volumes
                 .iter()
+                .filter(|volume| !lost.contains(volume))
                 .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
         }
         Ok(())

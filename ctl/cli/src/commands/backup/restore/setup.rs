@@ -8,6 +8,7 @@ use blkrepl_api::health::quoted;
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::services::ServiceAction;
 use blkrepl_api::{NodeKind, NodeView, OptionsView, StatusView, labels, request};
+use blkrepl_backup::Owner;
 use blkrepl_cluster::Level;
 use blkrepl_transfer::retold;
 use toml::Value;
@@ -41,7 +42,12 @@ impl Restore<'_> {
             return;
         }
         if is_copy {
-            return inherit_pool(wanted, old, status);
+            inherit_pool(wanted, old, wanted.copies.map(usize::from), status);
+            // A copy lies on all data nodes, unless only some of them have its pool.
+            if old.pool.is_some() && wanted.pool.is_none() {
+                inherit_wish(wanted, old, status);
+            }
+            return;
         }
         let spec = &mut wanted.spec;
         spec.change.fill_from(old.settings.as_change());
@@ -66,8 +72,12 @@ impl Restore<'_> {
         let mut known = Vec::from_iter(status.services.iter().map(|service| service.name.clone()));
         let mut services =
             Vec::from_iter(setup.services.clone().into_iter().filter(|(name, _)| !known.contains(name)));
-        services.sort_by_key(|(_, service)| service.spec.after.len() + service.spec.with.len());
-        for (name, Service { mut spec, stopped }) in services {
+        while !services.is_empty() {
+            // A service comes after those that it names.
+            let is_due = |name: &String| services.iter().any(|(other, _)| other == name);
+            let next =
+                services.iter().position(|(_, it)| !it.spec.after.iter().chain(&it.spec.with).any(is_due));
+            let (name, Service { mut spec, stopped }) = services.remove(next.unwrap_or(0));
             if let Some(lacking) = spec.volumes.iter().find(|used| !is_restored(&used.name)) {
                 lines.push(format!(
                     "service {name} is not created, because it also needs volume {}",
@@ -141,10 +151,18 @@ impl Restore<'_> {
             .iter()
             .all(|part| self.invocation.volume(&part.name).is_ok_and(|it| it.has_regular_backups()))
         {
+            let is_of = |name: &String| {
+                let mut owners = self.directory.manifest().images.iter().flat_map(|image| &image.owner);
+                setup.plans.len() == 1 || owners.any(|owner| matches!(owner, Owner::Plan(own) if own == name))
+            };
             lines.extend(setup.plans.iter().map(|(name, plan)| {
+                let from = is_of(name).then_some(self.args.from.as_path());
+                let to = &plan.settings.to;
+                let is_there = from.is_some() || Path::new(to).exists();
+                let first = if is_there { String::new() } else { format!("FIRST MOUNT {to}, and then ") };
                 format!(
-                    "NO BACKUPS are made here yet. Unless this is a rehearsal, type `{}`",
-                    command(name, plan, &self.args.from)
+                    "NO BACKUPS are made here yet. Unless this is a rehearsal, {first}type `{}`",
+                    command(name, plan, from)
                 )
             }));
         }
@@ -152,30 +170,39 @@ impl Restore<'_> {
     }
 }
 
-/// Gives a copy the pool of the `old` volume, if the nodes that it needs have that pool.
-fn inherit_pool(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
-    let all = status.nodes.iter().filter(|node| node.kind == NodeKind::Data).count();
-    let mut copy =
-        request::VolumeCreate { copies: wanted.copies.or(u8::try_from(all).ok()), ..wanted.clone() };
-    inherit_wish(&mut copy, old, status);
-    wanted.pool = copy.pool;
+/// The data nodes on which a new volume may lie.
+fn candidates<'s>(wanted: &request::VolumeCreate, status: &'s StatusView) -> Vec<&'s NodeView> {
+    let data = status.nodes.iter().filter(|node| node.kind == NodeKind::Data);
+    data.filter(|node| wanted.replicas.is_empty() || wanted.replicas.contains(&node.name)).collect()
+}
+
+fn has_pool(node: &NodeView, pool: &Option<String>) -> bool {
+    node.storage.iter().any(|it| it.pool == *pool)
+}
+
+/// Gives a new volume the pool of the `old` one, if enough nodes have that pool for its `copies`; `None`: all nodes.
+fn inherit_pool(
+    wanted: &mut request::VolumeCreate,
+    old: &Volume,
+    copies: Option<usize>,
+    status: &StatusView,
+) {
+    let nodes = candidates(wanted, status);
+    // A silent node does not tell its pools.
+    let with_pool = nodes.iter().filter(|node| !node.reachable || has_pool(node, &old.pool)).count();
+    let needed = copies.unwrap_or(usize::MAX).min(nodes.len());
+    if wanted.pool.is_none() && with_pool >= needed && nodes.iter().any(|node| has_pool(node, &old.pool)) {
+        wanted.pool.clone_from(&old.pool);
+    }
 }
 
 /// Gives a restored volume its `old` pool and number of copies. The copies that no node can take now follow later.
 fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
-    let mut nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.kind == NodeKind::Data));
-    let all = nodes.len();
     let is_placed = !wanted.replicas.is_empty() || !wanted.disks.is_empty();
-    nodes.retain(|node| wanted.replicas.is_empty() || wanted.replicas.contains(&node.name));
-    let old_copies = old.copies.map_or(old.replicas.len(), usize::from);
-    let copies = wanted.copies.map_or(old_copies, usize::from);
-    let has_pool = |node: &NodeView, pool: &Option<String>| node.storage.iter().any(|it| it.pool == *pool);
-    // A silent node does not tell its pools.
-    let with_pool = nodes.iter().filter(|node| !node.reachable || has_pool(node, &old.pool)).count();
-    let needed = if is_placed { nodes.len() } else { copies.clamp(1, all.max(1)) };
-    if wanted.pool.is_none() && with_pool >= needed && nodes.iter().any(|node| has_pool(node, &old.pool)) {
-        wanted.pool.clone_from(&old.pool);
-    }
+    let copies = wanted.copies.or(old.copies).map_or(old.replicas.len(), usize::from);
+    inherit_pool(wanted, old, (!is_placed).then_some(copies), status);
+    let mut nodes = candidates(wanted, status);
+    let all = nodes.len();
     if is_placed || wanted.copies.is_some() || copies == 0 {
         return;
     }
@@ -192,12 +219,15 @@ fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &Statu
     }
 }
 
-/// The command that makes a plan for the directory `from`. Its former path may be an empty mount point here.
-fn command(name: &str, plan: &PlanSpec, from: &Path) -> String {
+/// The command that makes a plan again. If the restore is `from` its directory, the former path may be an empty mount
+/// point here.
+fn command(name: &str, plan: &PlanSpec, from: Option<&Path>) -> String {
     let mut plan = plan.clone();
-    plan.settings.to = record::place(from);
-    if !plan.labels.is_empty() {
-        plan.settings.to.truncate(plan.settings.to.rfind('/').unwrap_or(0));
+    if let Some(from) = from {
+        plan.settings.to = record::place(from);
+        if !plan.labels.is_empty() {
+            plan.settings.to.truncate(plan.settings.to.rfind('/').unwrap_or(0));
+        }
     }
     let plan = &plan;
     let flags = plan_keys(plan).into_iter().filter_map(|(key, value)| {
@@ -220,6 +250,20 @@ mod tests {
 
     use super::*;
     use crate::commands::cluster_file::tests::setup;
+
+    #[test]
+    fn a_copy_gets_the_pool_only_if_all_its_nodes_have_it() {
+        let mut status = fixture::cluster(0);
+        let storage = json!({"pool": "fast", "kind": "dir", "path": "/fast", "room": null, "error": null});
+        status.nodes[0].storage.push(serde_json::from_value(storage).unwrap());
+        let old = &setup("[volume.v]\nsize = '1MiB'\npool = 'fast'").volumes["v"];
+        for (copies, replicas, has_it) in [(Some(1), "", true), (None, "", false), (None, "n1", true)] {
+            let replicas = replicas.split_terminator(',').map(Into::into).collect();
+            let mut wanted = request::VolumeCreate { replicas, ..Default::default() };
+            inherit_pool(&mut wanted, old, copies, &status);
+            assert_eq!(wanted.pool.is_some(), has_it, "{copies:?}");
+        }
+    }
 
     #[test]
     fn a_restored_volume_keeps_its_pool_and_its_copies_even_if_it_begins_with_fewer() {

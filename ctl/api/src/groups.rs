@@ -1,0 +1,88 @@
+//! Which volumes belong together. Advice about a volume names those that are backed up or restored with it.
+
+use std::collections::BTreeMap;
+
+use crate::backups::{Guard, TargetStatus};
+use crate::services::ServiceView;
+use crate::{StatusView, VolumeView};
+
+/// An index of a status. Without it, advice for each of many volumes would cost the square of their number.
+#[derive(Default)]
+pub struct Groups<'a> {
+    /// The service of each volume.
+    users: BTreeMap<&'a str, &'a ServiceView>,
+    /// The names of the volumes that each plan covers.
+    plans: BTreeMap<&'a str, Vec<&'a str>>,
+    /// The volumes that are backed up to each place.
+    by_place: BTreeMap<&'a str, Vec<(&'a VolumeView, &'a TargetStatus)>>,
+    /// The names of the volumes that have lost the same backups.
+    by_loss: BTreeMap<&'a str, Vec<&'a str>>,
+}
+
+impl<'a> Groups<'a> {
+    /// Reads a status once.
+    pub fn of(status: &'a StatusView) -> Self {
+        let mut groups = Self::default();
+        for service in &status.services {
+            for volume in &service.volumes {
+                groups.users.entry(volume).or_insert(service);
+            }
+        }
+        for volume in &status.volumes {
+            for target in volume.targets() {
+                if let Some(plan) = &target.plan {
+                    groups.plans.entry(plan).or_default().push(&volume.name);
+                }
+                groups.by_place.entry(&target.place).or_default().push((volume, target));
+            }
+            if let Some(lost) = volume.lost_protection.get(&Guard::Backups) {
+                groups.by_loss.entry(lost).or_default().push(&volume.name);
+            }
+        }
+        groups
+    }
+
+    pub(crate) fn service_of(&self, volume: &str) -> Option<&'a ServiceView> {
+        self.users.get(volume).copied()
+    }
+
+    /// The command that adds a volume to a plan; `None` if there is no such plan.
+    pub(crate) fn join_command(&self, plan: &str, volume: &str) -> Option<String> {
+        Some(format!("blkrepl backup plan {plan} --volumes {},{volume}", self.plans.get(plan)?.join(",")))
+    }
+
+    /// The command that makes a new plan for the service of the volume `name`, or else for these `volumes`.
+    pub(crate) fn plan_command(&self, name: &str, volumes: &[&str]) -> String {
+        let user = self.service_of(name);
+        let subject = user.map_or(name, |user| &user.name);
+        // A plan keeps its name when its volume is renamed.
+        let mut plan = subject.to_owned();
+        while self.plans.contains_key(&*plan) {
+            plan += "-new";
+        }
+        let flag = match user {
+            Some(_) if plan != subject => format!(" --service {subject}"),
+            None if plan != subject || volumes.len() > 1 => format!(" --volumes {}", volumes.join(",")),
+            _ => String::new(),
+        };
+        format!("blkrepl backup plan {plan}{flag} --to DIR")
+    }
+
+    /// The volumes that have lost the same backups as this one, including it.
+    pub(crate) fn lost_with(&self, volume: &VolumeView) -> &[&'a str] {
+        let lost = volume.lost_protection.get(&Guard::Backups);
+        lost.and_then(|lost| self.by_loss.get(lost.as_str())).map_or(&[], Vec::as_slice)
+    }
+
+    /// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.
+    pub(crate) fn backed_up_with(&self, volume: &VolumeView, place: &str, time: u64) -> String {
+        let user = self.service_of(&volume.name);
+        let belongs = |(other, target): &&(&VolumeView, &TargetStatus)| {
+            let is_used = user.is_some_and(|user| user.volumes.contains(&other.name));
+            other.id == volume.id
+                || target.holding.times.contains(&time) && (is_used || target.plan.is_some())
+        };
+        let all = self.by_place.get(place).into_iter().flatten();
+        Vec::from_iter(all.filter(belongs).map(|(other, _)| &*other.name)).join(",")
+    }
+}
