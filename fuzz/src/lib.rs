@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backups;
 mod control;
 mod drbd;
 mod input;
@@ -27,6 +28,7 @@ mod sums;
 mod tls;
 mod wire;
 
+pub use backups::backup_manifest;
 pub use control::control_codec;
 pub use drbd::drbd_superblock;
 pub use meta::{metadata_pages, superblock_pair};
@@ -59,7 +61,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 18] = [
+pub const TARGETS: [(&str, Target); 19] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -72,6 +74,7 @@ pub const TARGETS: [(&str, Target); 18] = [
     ("service_file", service_file),
     ("snapshot_store", snapshot_store),
     ("snapshot_stream", snapshot_stream),
+    ("backup_manifest", backup_manifest),
     ("mirror_frames", mirror_frames),
     ("drbd_superblock", drbd_superblock),
     ("http_request", http_request),

@@ -56,6 +56,7 @@ pub fn of(target: &str) -> Vec<Seed> {
         "service_file" => service_files(),
         "snapshot_store" => crate::store::seeds(),
         "snapshot_stream" => crate::stream::seeds(),
+        "backup_manifest" => crate::backups::seeds(),
         "mirror_frames" => crate::mirror::seeds(),
         "drbd_superblock" => drbd_superblocks(),
         "tls_handshake" => tls::handshake_seeds(),

@@ -148,6 +148,11 @@ fn snapshot_stream() {
 }
 
 #[test]
+fn backup_manifest() {
+    run("backup_manifest");
+}
+
+#[test]
 fn mirror_frames() {
     run("mirror_frames");
 }
