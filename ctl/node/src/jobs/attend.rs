@@ -108,6 +108,12 @@ impl JobRunner {
         Ok(Stage::Going(Done { job: Some(JobProgress::of(job)), ..Done::of_cluster(text).going() }))
     }
 
+    /// True if an earlier request of this command has taken steps, in a cluster that cannot record jobs.
+    pub(super) fn is_working_on(&self, command: &str) -> bool {
+        let commands = lock(&self.commands.0);
+        matches!(commands.get(command), Some((at, Attendance::Works(..))) if at.elapsed() < COMMAND_TIMEOUT)
+    }
+
     /// The command of a job will not ask again.
     pub(super) fn forget(&self, job: &Job) {
         self.commands.take(&job.order.command);

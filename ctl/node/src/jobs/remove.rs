@@ -32,7 +32,7 @@ fn flags(lost: bool, discard_differing: bool) -> String {
 pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Result<Done, Refusal> {
     let NodeRemove { node: ref name, lost, discard_differing, dry_run } = *request;
     let command = format!("node remove {name}{}", flags(lost, discard_differing));
-    if !dry_run && let Some(stage) = runner.resume(&command).await? {
+    if !dry_run && let Some(stage) = resume(runner, &command, name).await? {
         return Ok(answer(runner, stage, name, lost));
     }
     let state = runner.cluster.state();
@@ -75,7 +75,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
         lines.extend(level_warning(runner, &state, node).map(|warning| format!("WARNING: {warning}")));
         return Ok(Done::of_cluster(lines.join("\n")));
     }
-    let warning = level_warning(runner, &state, node);
+    let warning = if runner.is_working_on(&command) { None } else { level_warning(runner, &state, node) };
     let mut done = answer(runner, runner.begin(&command, Task::Remove(removal)).await?, name, lost);
     done.text.extend(warning.map(|warning| format!("\nWARNING: {warning}")));
     Ok(done)
@@ -98,7 +98,7 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
     command.extend(as_file.then_some(" --as-file"));
     command.extend(pool.iter().map(|pool| format!(" --pool {pool}")));
     command.extend(disks.iter().map(|disk| format!(" --disk {}", String::from(disk.clone()))));
-    if !dry_run && let Some(stage) = runner.resume(&command).await? {
+    if !dry_run && let Some(stage) = resume(runner, &command, old).await? {
         return Ok(answer(runner, stage, old, lost));
     }
     let state = runner.cluster.state();
@@ -129,7 +129,10 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
     let heir = locations::heir(&state, request, node, new.id)?;
     let mut warnings = Vec::from_iter(planner::check_heir_services(&state, node, new.id));
     warnings.extend(level_warning(runner, &state, node));
-    if !no_room_check && state.pools.of(new.id).next().is_some() {
+    let is_first = dry_run || !runner.is_working_on(&command);
+    if !is_first {
+        warnings.clear();
+    } else if !no_room_check {
         let (facts, rooms) = runner.gather_all(&state).await;
         warnings.extend(planner::check_heir_room(&state, node, &heir, &facts, &rooms)?);
     }
@@ -147,6 +150,14 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
     };
     done.text.extend(warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
     Ok(done)
+}
+
+/// Goes on with the job of a command, unless that job has removed an earlier node of this `name`.
+async fn resume(runner: &JobRunner, command: &str, name: &str) -> Result<Option<Stage>, Refusal> {
+    let stage = runner.resume(command).await?;
+    Ok(stage.filter(|stage| {
+        matches!(stage, Stage::Going(_)) || runner.cluster.state().node_by_name(name).is_none()
+    }))
 }
 
 fn level_warning(runner: &JobRunner, state: &ClusterState, node: NodeId) -> Option<String> {

@@ -172,6 +172,10 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if state.is_last_node(node) {
         return Err(Refused::LastNode(node.to_string()));
     }
+    // The leader may have proposed this just before an operator cancelled the job.
+    if state.jobs.has_given_up_removal(node) {
+        return Err(Refused::Overtaken(format!("the removal of {} was cancelled", state.node_label(node))));
+    }
     if let Some((name, ..)) = state.services.runs_on(node).next() {
         return Err(Refused::Busy(format!(
             "{} runs service {name}; move or stop it first",

@@ -77,8 +77,7 @@ pub fn check_heir_room(
         return Ok(None);
     }
     let mut warning = None;
-    // A replica that lies in no pool may have its path in node.toml, on a disk of which nothing is known here.
-    for (volume, pool) in inheritance(state, node, heir).filter(|(_, pool)| pool.is_some()) {
+    for (volume, pool) in inheritance(state, node, heir) {
         let size = Size::of(volume, facts);
         let has_data = facts.volumes.get(&volume.id).is_some_and(|facts| facts.data.is_some());
         let size = Size { data: if has_data { size.data } else { 0 }, ..size };
@@ -88,6 +87,11 @@ pub fn check_heir_room(
             .any(|it| it.replica(heir.node).is_some() && state.pool_of(it, heir.node) == pool);
         let was_sound = before.usable(heir.node, pool).is_ok_and(|account| account.unpromised >= 0);
         match ledger.check(heir.node, pool, size, Origin::Cluster) {
+            // A replica that lies in no pool may have its path in node.toml, on a disk of which nothing is known here.
+            Err(unfit @ (Unfit::Full | Unfit::Promised)) if pool.is_none() => {
+                let why = ledger.explain(heir.node, pool, unfit).text;
+                warning = Some(format!("unless its node.toml names other disks, {why}"));
+            }
             Err(unfit @ Unfit::Promised) if !(has_own && was_sound) => {
                 warning = Some(ledger.explain(heir.node, pool, unfit).text);
             }
@@ -97,7 +101,9 @@ pub fn check_heir_room(
                     RefusalKind::NoRoom.with(format!("{why}. Nothing was changed; --no-room-check risks it"))
                 );
             }
-            Err(unfit @ Unfit::Unusable(_)) => return Err(ledger.explain(heir.node, pool, unfit)),
+            Err(unfit @ Unfit::Unusable(_)) if pool.is_some() => {
+                return Err(ledger.explain(heir.node, pool, unfit));
+            }
             _ => {}
         }
         ledger.book(heir.node, pool, size);

@@ -328,6 +328,12 @@ impl Jobs {
         })
     }
 
+    /// True if a job was to remove this node, and none runs any more.
+    pub(crate) fn has_given_up_removal(&self, node: NodeId) -> bool {
+        let removes = |job: &Job| matches!(&job.order.task, Task::Remove(removal) if removal.node == node);
+        self.all.iter().any(removes) && !self.running().any(removes)
+    }
+
     /// Ends the [running](Self::running) jobs that `which` selects.
     pub fn end(&mut self, which: impl Fn(&Job) -> bool, end: &End) {
         for job in Vec::from_iter(self.running().filter(|job| which(job)).cloned()) {

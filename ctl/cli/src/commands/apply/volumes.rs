@@ -241,7 +241,7 @@ fn move_replicas(
     let stated = wish.filter(|wish| !wish.inferred);
     let names_all = stated.is_some_and(|wish| wish.names(&wish.nodes));
     // A pool that the replicas merely lie in does not bind a repair, and one that the file names does.
-    let binds = stated.is_some_and(|wish| wish.pool != new.pool) && new.pool == old.pool;
+    let binds = stated.is_some_and(|wish| wish.pool != new.pool);
     let pool = if binds { new.pool.clone() } else { None };
     if let Some(wanted) =
         new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all || pool.is_some())
@@ -252,7 +252,8 @@ fn move_replicas(
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
         if nodes.contains(node) && new.place(node).is_some_and(|place| Some(place) != old.place(node)) {
             let note = format!(
-                "volume {name}: its replica on {node} stays where it is; to move it, remove it and add it"
+                "volume {name}: its replica on {node} stays where it is; to move it, use `blkrepl volume \
+                 remove-replica`, and then `add-replica` with --pool or --disk"
             );
             draft.plan.report.notes.push(note);
         }

@@ -8,8 +8,8 @@ use crate::run::Invocation;
 
 /// Put nodes into a zone, such as a room or a rack.
 ///
-/// The voters spread over the zones at once, and so do the replicas of new volumes with --copies. Existing replicas
-/// stay where they are.
+/// The voters spread over the zones at once, and so do the secondaries of volumes with --copies. Other replicas stay
+/// where they are until `blkrepl rebalance`.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("n1 and n2 stand in one room", "blkrepl node set n1,n2 --zone room-a"),

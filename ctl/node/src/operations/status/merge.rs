@@ -21,7 +21,7 @@ use blkrepl_api::{
 use blkrepl_cluster::health::{FindingKey, FindingKind, Subject};
 use blkrepl_cluster::security::Security;
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
-use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
+use blkrepl_core::types::{Health, Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::LocatedReplica;
 use blkrepl_membership::cluster::reports::{OwnReplica, OwnReplicas};
 
@@ -318,6 +318,9 @@ impl Gathered<'_> {
             ));
         };
         let name = self.state.node_label(named.node);
+        if let Some(Health::Unhealthy(why)) = primary.map(|primary| &primary.health) {
+            return Some(format!("{name} is primary but does not serve yet: {why}"));
+        }
         if primary.is_some() {
             return Some(format!(
                 "{name} is primary but does not serve yet: it reconciles, moves, or has no lease"

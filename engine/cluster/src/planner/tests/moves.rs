@@ -403,6 +403,27 @@ fn the_room_that_an_heir_needs_is_promised() {
 }
 
 #[test]
+fn an_heir_without_a_pool_gets_a_warning_if_its_directory_is_too_small() {
+    let mut b = Bench::new("aa", [(150, vec![0]), (100, vec![1])]);
+    b.sizes.insert((node(1), None), 200 * MIB);
+    let heir = Heir { node: node(1), as_file: false, pool: None, disks: Vec::new() };
+    let facts = b.facts();
+    assert!(
+        check_heir_room(&b.c.state, node(0), &heir, &facts, facts.rooms.as_ref().unwrap()).unwrap().is_some()
+    );
+}
+
+#[test]
+fn the_last_step_of_a_cancelled_removal_does_not_remove_the_node() {
+    let mut b = Bench::new("aa", []);
+    let task = Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir: None });
+    b.begin(task.clone());
+    b.c.must(ClusterOp::Job(JobOp::End(1, End::Cancelled("by root".into()))));
+    b.c.refused(ClusterOp::RemoveNode { node: node(1) });
+    b.carry_out(task);
+}
+
+#[test]
 fn a_second_outage_gets_the_full_time() {
     let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
     b.restore_after(60);
