@@ -24,6 +24,7 @@ pub mod mirrors;
 mod names;
 pub(crate) mod notices;
 pub mod placement;
+mod plan_settings;
 pub mod plans;
 pub mod pools;
 pub mod protection;

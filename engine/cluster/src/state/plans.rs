@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::backups::{Failure, place_of};
 use super::labels::Labels;
+use super::plan_settings::DAY;
+pub use super::plan_settings::{PlanSettings, backup_interval};
 use super::services::every_node::base_name;
 use super::{ClusterState, RATE_MIN, VolumeRecord};
 use crate::refused::Mistake;
-use crate::retention::Retention;
 use crate::shared::Shared;
 
 /// The most plans in a cluster.
@@ -22,7 +23,6 @@ pub const EVERY_S: RangeInclusive<u64> = 1..=366 * DAY;
 pub const CHECK_INTERVAL_S: u64 = 7 * DAY;
 /// The longest path of a plan's target, in bytes.
 const TO_BYTES_MAX: usize = 512;
-const DAY: u64 = 86_400;
 
 /// The backup plans of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,31 +57,6 @@ pub struct BackupPlan {
     pub former: Option<String>,
 }
 
-/// How a plan backs up. Times are seconds.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(default)]
-pub struct PlanSettings {
-    /// The absolute path of the target.
-    pub to: String,
-    /// The time from one backup to the next; see [`Self::interval`] for the default.
-    pub every_s: Option<u64>,
-    /// A time of day in UTC at which a backup is due.
-    pub at_s: u64,
-    /// Which backups are kept; `None` keeps all.
-    pub keep: Option<Retention>,
-    /// The age of the last full image at which a new one is written; 0 is the same as `null`.
-    pub full_every_s: Option<u64>,
-    /// The time from one check to the next; `None` for [`CHECK_INTERVAL_S`].
-    pub check_every_s: Option<u64>,
-    /// The most bytes that are read from the volumes in a second; 0 is no limit.
-    pub rate: u64,
-    /// The volumes' service is frozen for each snapshot.
-    pub freeze: bool,
-    /// The blocks are stored as they are.
-    pub no_compress: bool,
-}
-
 /// A change of plans.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlanOp {
@@ -103,31 +78,7 @@ impl Plans {
     }
 }
 
-/// Seconds from one backup to the next: `every_s`, or else the shortest period of `keep` up to a day.
-#[must_use]
-pub fn backup_interval(every_s: Option<u64>, keep: Option<&Retention>) -> u64 {
-    every_s.unwrap_or_else(|| keep.map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
-}
-
 impl PlanSettings {
-    /// The seconds from one backup to the next. By default that is the shortest period that is kept, and at most a day.
-    #[must_use]
-    pub fn interval(&self) -> u64 {
-        backup_interval(self.every_s, self.keep.as_ref())
-    }
-
-    /// The age of the last full image at which a new one is written, unless that is off.
-    #[must_use]
-    pub fn full_every(&self) -> Option<u64> {
-        self.full_every_s.filter(|seconds| *seconds > 0)
-    }
-
-    /// When the last backup up to `now` was due. Weeks begin on Monday, as those of a retention do.
-    #[must_use]
-    pub fn last_due(&self, now: u64) -> u64 {
-        now.saturating_sub(now.saturating_add(3 * DAY).saturating_sub(self.at_s) % self.interval())
-    }
-
     /// Checks what can be checked without the cluster.
     ///
     /// # Errors
