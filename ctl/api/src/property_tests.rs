@@ -216,7 +216,7 @@ prop_compose! {
             storage: Vec::new(),
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
             second: None, routes: Vec::new(), lacks_sentry: false, troubled_devices: Vec::new(), zone: None,
-            closed: false,
+            closed: false, dir_fault: None,
             votes, vote_only, tls, refusals,
         }
     }

@@ -142,6 +142,9 @@ pub struct NodeView {
     /// Milliseconds that the disk of its control store takes for a flush; `null`: not known.
     #[serde(default)]
     pub control_flush_ms: Option<u64>,
+    /// Why it cannot write to its directory, and so cannot vote; absent if it can.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dir_fault: Option<String>,
     /// Why the node is refused: its release is too old or too new for the cluster.
     #[serde(default)]
     pub refused: Option<String>,

@@ -39,6 +39,9 @@ pub struct StorageView {
     /// The limits of a pool; absent if they are the default.
     #[serde(default, skip_serializing_if = "PoolLimits::is_default")]
     pub limits: PoolLimits,
+    /// `pool empty` has emptied the pool, so the cluster puts no replica there; absent if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub emptied: bool,
     /// Only if several pools of the node lie on one file system: its device number. These pools share their room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system: Option<u64>,
@@ -107,6 +110,7 @@ impl StorageView {
             error: None,
             file_system: None,
             limits: PoolLimits::default(),
+            emptied: false,
         }
     }
 

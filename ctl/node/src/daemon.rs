@@ -49,7 +49,7 @@ use crate::admin::dispatch::Dispatcher;
 use crate::admin::server::AdminServer;
 use crate::jobs::{self, JobRunner};
 use crate::monitor::metrics::Metrics;
-use crate::monitor::{http, lease, page, slow_disk};
+use crate::monitor::{http, lease, own_disk, page, slow_disk};
 use crate::notify::{self, Notifier};
 use crate::operations::history::Historian;
 use crate::operations::mirror::runner;
@@ -308,6 +308,7 @@ fn start_tasks(
     tasks.spawn(sweep::sweep(Arc::clone(attachments)));
     tasks.spawn(sweep::note_pauses(Arc::clone(attachments)));
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
+    tasks.spawn(own_disk::watch(Arc::clone(cluster)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
     tasks.spawn(hosts::pass_on(Arc::clone(operations)));

@@ -98,6 +98,9 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
 
         let plain = fleet.ask("n2", &["export"])?.ok()?.stdout.replace(&*dir, "$DIR");
         ensure!(plain == FILE.replace("http://127.0.0.1:1/s3cret", "(hidden)"), "{plain}");
+        let odd =
+            format!("{plain}\n[volume.odd]\nsize = '1MiB'\nreplicas = ['n1']\nstorage.n1 = '/dev/null'\n");
+        refused(&apply(&odd, "--dry-run")?, &["/dev/null", "nothing was changed"])?;
         let again = report(&plain, "--delete")?;
         ensure!(again["changes"] == json!([]) && again["applied"] == false, "{again}");
 

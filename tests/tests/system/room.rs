@@ -78,6 +78,11 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         ensure!(clone.stdout.contains("no_room") && ask(fleet, "volume show copy")?.code() == 1);
         let live = ask(fleet, "volume create copy --from big --replicas n1,n2")?;
         refused(&live, &["brings 48 MiB to n2"])?;
+        must(fleet, "volume add-replica big --on n3 --as-file")?;
+        must(fleet, "volume create elsewhere --from big@mon")?;
+        ensure!(fleet.status("n1")?.volume("elsewhere")?.replica("n2").is_err(), "the clone fills n2");
+        must(fleet, "volume delete elsewhere")?;
+        must(fleet, "volume remove-replica big --on n3")?;
         let backups = fleet.home("backups");
         fs::create_dir(&backups)?;
         must(fleet, &format!("backup big --to {}", backups.display()))?;
@@ -276,5 +281,32 @@ fn a_disk_that_dies_or_hangs_under_an_idle_volume_is_noticed() {
         noticed?;
         ensure!(ask(fleet, "health --json")?.stdout.contains("replica_failed"));
         wait_for("the disk that has hung", SYNC_LIMIT, || fleet.status("n1")?.volume("hung")?.all_in_sync())
+    });
+}
+
+#[test]
+fn a_voter_whose_own_disk_hangs_in_a_quiet_cluster_counts_as_down() {
+    if let Some(reason) = mount::unavailable() {
+        return skipped("room_own_disk", &reason);
+    }
+    let scratch = scratch_dir().expect("a directory for the disk");
+    let disk =
+        SmallDisk::mount(&scratch.path().join("image"), 64 * MIB, &scratch.path().join("disk")).unwrap();
+    with_fleet("room_own_disk", |fleet| {
+        fleet.found_empty(&["n1", "n2"])?;
+        fs::create_dir(disk.path().join("n3"))?;
+        std::os::unix::fs::symlink(disk.path().join("n3"), fleet.home("n3"))?;
+        fleet.join("n3", "n1", &["--witness"])?;
+        fleet.wait_whole("n1")?;
+        let is_told = |wanted: bool| {
+            let health = ask(fleet, "health")?.stdout;
+            ensure!(health.contains("n3 can neither vote") == wanted, "{health}");
+            ensure!(health.contains("quorum at risk") == wanted, "{health}");
+            Ok(())
+        };
+        run_ok("fsfreeze", &[Path::new("-f"), disk.path()], SYNC_LIMIT)?;
+        let noticed = wait_for("the finding", SYNC_LIMIT + Duration::from_secs(70), || is_told(true));
+        run_ok("fsfreeze", &[Path::new("-u"), disk.path()], SYNC_LIMIT)?;
+        noticed.and_then(|()| wait_for("its end", SYNC_LIMIT, || is_told(false)))
     });
 }

@@ -200,7 +200,10 @@ impl Judge<'_> {
     fn quorum(&mut self) {
         let status = self.status;
         let voters = || status.nodes.iter().filter(|node| node.votes);
-        let here: Vec<_> = voters().filter(|node| node.reachable).map(|node| node.name.as_str()).collect();
+        let here: Vec<_> = voters()
+            .filter(|node| node.reachable && node.dir_fault.is_none())
+            .map(|node| node.name.as_str())
+            .collect();
         let all = voters().count();
         let reached = here.len();
         // A served volume proves a quorum, whichever nodes the asked node reaches. The first release names no voters.
@@ -235,6 +238,9 @@ impl Judge<'_> {
         } else if !node.reachable {
             let advice = "start it, or repair the network; `blkrepl doctor` on its machine tells more";
             self.add(K::NodeDown, name, format!("node {name} does not answer"), advice);
+        } else if let Some(why) = &node.dir_fault {
+            let text = format!("node {name} can neither vote nor take a volume over: {why}");
+            self.add(K::NodeDown, name, text, "mend that disk, or replace the node");
         }
         // A node with one address may well be on only one of the two networks.
         let on_both = self.status.nodes.iter().filter(|from| from.second.is_some());

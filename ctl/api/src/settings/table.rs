@@ -86,12 +86,12 @@ options! {
             told: |name, seconds| match seconds {
                 0 => format!("the copies of volume {name} stay where they are, however long a node is away"),
                 _ => format!(
-                    "a copy of volume {name} is restored on another node once its node is away for {}",
+                    "a copy of volume {name} is restored on another node once it is away or failed for {}",
                     span(seconds)
                 ),
             },
             line: |seconds| {
-                let line = || format!("a copy is restored elsewhere once its node is away for {}", span(seconds));
+                let line = || format!("a copy is restored elsewhere once it is away or failed for {}", span(seconds));
                 (seconds > 0).then(line)
             },
         }

@@ -34,7 +34,20 @@ pub fn read(path: &Path) -> Result<(), FilesError> {
     // A file system turns read-only after errors. Closing a device that was open for writing would wake udev.
     let writes = !blkrepl_storage::names_device(path);
     let opened = OpenOptions::new().read(true).write(writes).custom_flags(libc::O_DIRECT).open(path);
-    match opened.and_then(|file| read_first(&file)) {
+    judge(path, opened.and_then(|file| read_first(&file)))
+}
+
+/// Writes and flushes a file without a name in a directory.
+///
+/// # Errors
+/// As [`read`].
+pub fn write_unnamed(dir: &Path) -> Result<(), FilesError> {
+    let opened = OpenOptions::new().write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir);
+    judge(dir, opened.and_then(|file| file.write_all_at(b"probe", 0).and_then(|()| file.sync_data())))
+}
+
+fn judge(path: &Path, touched: io::Result<()>) -> Result<(), FilesError> {
+    match touched {
         Err(error)
             if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENXIO | libc::ENODEV | libc::EROFS)) =>
         {

@@ -39,6 +39,8 @@ pub struct Cluster {
     pub paths: Paths,
     /// The sentry ends again and again, or cannot be started.
     pub lacks_sentry: AtomicBool,
+    /// Why nothing can be written to the node's directory.
+    pub dir_fault: Mutex<Option<String>>,
     /// The devices of this machine that need an operator.
     pub troubled_devices: Mutex<Vec<DeviceTrouble>>,
     stopping: AtomicBool,
@@ -60,6 +62,7 @@ impl Cluster {
             control,
             paths,
             lacks_sentry: AtomicBool::new(false),
+            dir_fault: Mutex::default(),
             troubled_devices: Mutex::default(),
             stopping: AtomicBool::new(false),
             last_probe: quorum::LastProbe::default(),

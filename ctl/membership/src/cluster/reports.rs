@@ -113,6 +113,9 @@ pub struct OwnReplicas {
     /// The node's sentry ends again and again, or cannot be started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_sentry: bool,
+    /// Why nothing can be written to the node's directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dir_fault: Option<String>,
     /// The devices of the node's machine that need an operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub troubled_devices: Vec<DeviceTrouble>,

@@ -143,6 +143,7 @@ impl Operations {
             replicas,
             run: Some(self.cluster.incarnation()),
             lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
+            dir_fault: lock(&self.cluster.dir_fault).clone(),
             troubled_devices: lock(&self.cluster.troubled_devices).clone(),
             expired_clients: revocation::expired_clients(&self.attachments),
             shared_certificates: twins::shared_certificates(&self.attachments),

@@ -76,7 +76,7 @@ impl Outlook {
         let ways = [
             (
                 narrow,
-                "A rebalance needs a data node in another zone that has their pool and room, and is not drained",
+                "A rebalance spreads them if a data node in another zone has their pool and room, and is not drained",
             ),
             (
                 fixed,

@@ -18,6 +18,8 @@ const EQUAL_PART: u64 = 50;
 pub enum PoolChoice<'a> {
     /// Only the pools with this name.
     Named(&'a str),
+    /// Only the pools with these names, best first. There is at least one.
+    Among(Vec<&'a str>),
     /// Only the directory of a node that has no pool.
     Directory,
     /// The pools with these names, best first, before any other.
@@ -201,11 +203,16 @@ fn candidate<'a>(
     let name = state.nodes[&node].name.as_str();
     let because =
         |what: &'static str| -> Reason<'a> { Box::new(move || Refusal::failed(format!("{name} {what}"))) };
+    let is_open =
+        |pool: &&str| state.pools.of(node).any(|(own, _)| own == pool) && !state.jobs.has_emptied(node, pool);
     let (named, used) = match &demand.pool {
         PoolChoice::Named(pool) => (Some(*pool), &[][..]),
+        PoolChoice::Among(pools) => {
+            (pools.iter().copied().find(is_open).or(pools.first().copied()), &pools[..])
+        }
         PoolChoice::Directory if state.pools.of(node).next().is_some() => return Err(because("has pools")),
         PoolChoice::Directory => (None, &[][..]),
-        PoolChoice::Like { used, .. } => (None, &used[..]),
+        PoolChoice::Like { used, .. } => (used.iter().copied().find(is_open), &used[..]),
     };
     let chosen = state.pools.choose((node, name), named, used);
     let pool =

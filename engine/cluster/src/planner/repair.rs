@@ -98,7 +98,8 @@ fn unfinished_copy(volume: &VolumeRecord) -> Option<NodeId> {
     new.map(|replica| replica.node).find(|node| volume.member(*node).is_none() && !wish.nodes.contains(node))
 }
 
-/// The pool in which the cluster puts a new replica of a volume.
+/// The pool in which the cluster puts a new replica of a volume. A pool into which an operator has moved one of its
+/// replicas comes after the wished one.
 pub(super) fn pool_for<'s>(
     state: &'s ClusterState,
     volume: &'s VolumeRecord,
@@ -109,7 +110,7 @@ pub(super) fn pool_for<'s>(
         Vec::from_iter(own.into_iter().chain(volume.nodes().filter_map(|node| state.pool_of(volume, node))));
     match (volume.wish.as_ref().and_then(|wish| wish.pool.as_deref()), purpose) {
         _ if mutated(Mutation::L4) => PoolChoice::named_or_any(None),
-        (Some(pool), _) => PoolChoice::Named(pool),
+        (Some(pool), _) => PoolChoice::Among([vec![pool], used].concat()),
         (None, Purpose::Move(_)) => PoolChoice::only(own),
         (None, Purpose::Missing) => PoolChoice::Like { needs_pool: !used.is_empty(), used },
         (None, _) => PoolChoice::Like { needs_pool: own.is_some(), used },

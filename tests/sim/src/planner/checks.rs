@@ -63,10 +63,13 @@ impl World {
         let fits =
             !self.is_overbooked(place, 0) || self.limit(place).is_some_and(|most| self.booked(place) <= most);
         self.demand(fits, "L2", format_args!("{} overbooks {place:?}", volume.name))?;
-        // A job may name another pool.
+        // A job may name another pool, which the volume's repairs may then use, too.
         let wished = &self.state.wish(volume).pool;
+        let mut others = volume.nodes().filter(|node| *node != place.0);
+        let is_used =
+            others.any(|node| place.1.is_some() && self.state.pool_of(volume, node) == place.1.as_deref());
         self.demand(
-            wished.is_none() || *wished == place.1 || matches!(purpose, Purpose::Move(_)),
+            wished.is_none() || *wished == place.1 || is_used || matches!(purpose, Purpose::Move(_)),
             "L4",
             format_args!("{} lands in {place:?}", volume.name),
         )

@@ -72,6 +72,12 @@ fn two_rooms_and_a_witness_survive_the_loss_of_the_larger_room() {
         fleet.join("w4", "n1", &["--vote-only"])?;
         fleet.json("n1", "node set w4 --zone c")?;
         zone_findings(fleet, &["one_zone"])?;
+        for (replicas, is_told) in [(["n2", "n3"], true), (["n1", "n3"], false)] {
+            let request = json!({"op": "volume_create", "volume": "new", "size": 1 << 20, "replicas": replicas,
+                "dry_run": true});
+            let said = status::ask::<serde_json::Value>(&fleet.home("n1/admin.sock"), &request)?;
+            ensure!(text(&said["text"]).contains("All its copies are in one zone") == is_told, "{said}");
+        }
         let made = fleet.json("n2", &format!("volume create new {VOLUME} --copies 2 --near n3"))?;
         ensure!(text(&made["text"]).contains("on n3 and n1"), "{made}");
 

@@ -1,5 +1,8 @@
 //! Plans the steps for the tables `[pool.NAME]`, and says where a new replica will lie.
 
+use std::collections::BTreeMap;
+
+use blkrepl_api::NodeKind;
 use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
 use blkrepl_api::size::bytes;
 use blkrepl_cluster::Level;
@@ -64,8 +67,20 @@ fn limit(draft: &mut Draft<'_>) {
     }
 }
 
-/// Refuses a file whose volumes would overbook a pool that exists. Volumes with `copies` have no nodes yet.
+/// Notes a mistake if a pool was emptied on all its nodes. No copy of a volume that is bound to it could be rebuilt.
+pub(super) fn check_not_emptied(draft: &mut Draft<'_>, volume: &str, pool: &str) {
+    let all = draft.present.status.nodes.iter().flat_map(|node| &node.storage);
+    let mut own = all.filter(|storage| storage.pool.as_deref() == Some(pool)).peekable();
+    if own.peek().is_some() && own.all(|storage| storage.emptied) {
+        let why = format!("pool {pool} was emptied; name another pool, or repeat its `blkrepl pool add`");
+        draft.places.wrong(&["volume", volume, "pool"], why);
+    }
+}
+
+/// Refuses a file whose volumes would overbook a pool that exists.
 pub(super) fn check_booking(draft: &mut Draft<'_>) {
+    // For each pool with a limit: what each of its nodes has left.
+    let mut left = BTreeMap::<&String, Vec<u64>>::new();
     for node in &draft.present.status.nodes {
         for (pool, room) in node.storage.iter().filter_map(|storage| storage.pool.as_ref().zip(storage.room))
         {
@@ -83,6 +98,9 @@ pub(super) fn check_booking(draft: &mut Draft<'_>) {
             });
             let most =
                 draft.target.pool_limits.get(pool).and_then(|limits| limits.most_booked(room.size_bytes));
+            if let Some(most) = most {
+                left.entry(pool).or_default().push(most.saturating_sub(after));
+            }
             if let Some(most) = most.filter(|most| after > before.max(*most)) {
                 let name = &node.name;
                 let after = bytes(after);
@@ -91,6 +109,29 @@ pub(super) fn check_booking(draft: &mut Draft<'_>) {
                 draft.places.wrong(&["pool", pool], why);
             }
         }
+    }
+    for (pool, left) in left {
+        if draft.target.pools.get(pool).is_some_and(|nodes| nodes.len() == left.len()) {
+            check_copies(draft, pool, &left);
+        }
+    }
+}
+
+/// Refuses new volumes with `copies` that no choice of nodes can fit into a pool, whose nodes have these bytes `left`.
+fn check_copies(draft: &mut Draft<'_>, pool: &String, left: &[u64]) {
+    let is_only = draft.target.pools.len() == 1
+        && draft.present.status.nodes.iter().filter(|node| node.kind == NodeKind::Data).count() == left.len();
+    let new = draft.target.volumes.iter().filter(|(name, volume)| {
+        !draft.present.setup.volumes.contains_key(*name)
+            && volume.pool.as_ref().map_or(is_only, |own| own == pool)
+    });
+    let needs = new.filter_map(|(_, volume)| Some(volume.size.saturating_mul(volume.copies?.into())));
+    let [needed, left] =
+        [needs.fold(0, u64::saturating_add), left.iter().copied().fold(0, u64::saturating_add)];
+    if needed > left {
+        let [needed, left] = [needed, left].map(bytes);
+        let why = format!("the copies of its new volumes add up to {needed}, and its limit leaves {left}");
+        draft.places.wrong(&["pool", pool], why);
     }
 }
 

@@ -397,6 +397,39 @@ fn a_file_names_or_frees_the_nodes_of_a_wish_unless_an_earlier_release_has_made_
 }
 
 #[test]
+fn the_pool_of_a_file_binds_repairs_and_a_move_into_one_zone_is_foretold() {
+    let pools = "[pool.p]\nn1.dir = '/p'\nn2.dir = '/p'\nn4.dir = '/p'\n";
+    let file = |keys: &str| format!("{pools}[volume.v]\nsize = '1MiB'\npool = 'p'\n{keys}");
+    let mut present = cluster(&file("replicas = ['n1', 'n2']"));
+    present.status.volumes[0].name = "v".into();
+    for (pool, expected) in [(None, "volume_copies v p"), (Some("p"), "")] {
+        present.status.volumes[0].wish =
+            serde_json::from_value(json!({"copies": 2, "nodes": [], "pool": pool})).ok();
+        assert_eq!(steps(&present, &file("copies = 2"), false), expected);
+    }
+    present.status.volumes[0].wish = serde_json::from_value(json!({"copies": 2, "nodes": []})).ok();
+    for node in [0, 1, 3] {
+        let room = json!({"size_bytes": 4 << 20, "free_bytes": 4 << 20, "promised_bytes": 0});
+        let storage =
+            json!({"pool": "p", "kind": "dir", "path": "/p", "room": room, "error": null, "emptied": true});
+        present.status.nodes[node].storage = vec![serde_json::from_value(storage).unwrap()];
+    }
+    assert!(refusal(&present, &file("copies = 2"), false).contains("pool p was emptied"));
+    let limited = |size| format!("{pools}overbook = '100%'\n[volume.w]\nsize = '{size}MiB'\ncopies = 3");
+    assert_eq!(steps(&present, &limited(3), false), "pool_set p, volume_create w");
+    assert!(refusal(&present, &limited(4), false).contains("add up to 12 MiB, and its limit leaves 10 MiB"));
+
+    present.setup.zones =
+        [("n1", "a"), ("n2", "b"), ("n4", "a")].map(|(node, zone)| (node.into(), zone.into())).into();
+    let text = plan(&present, "zones = { n2 = 'a', n4 = 'b' }", false).unwrap().report.text();
+    assert!(text.contains("into one zone, until the cluster has copied one"), "{text}");
+    for (nodes, is_told) in [("['n1', 'n4']", true), ("['n2', 'n4']", false)] {
+        let text = plan(&present, &file(&format!("replicas = {nodes}")), true).unwrap().report.text();
+        assert_eq!(text.contains("puts all its copies into one zone"), is_told, "{text}");
+    }
+}
+
+#[test]
 fn a_file_takes_rights_away_but_gives_none() {
     let mut present = cluster("[client.alice]\nrole = 'operator'\n[client.bob]\nrole = 'viewer'");
     let file = "[client.alice]\nrole = 'viewer'\n[client.bob]\nrole = 'operator'";

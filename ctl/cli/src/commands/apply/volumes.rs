@@ -1,6 +1,6 @@
 //! Plans the steps for the tables `[volume.NAME]`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use blkrepl_api::jobs::copies_text;
 use blkrepl_api::request::{
@@ -13,7 +13,7 @@ use blkrepl_core::types::REPLICAS_MAX;
 
 use super::draft::Draft;
 use super::step::Step;
-use super::{owners, pools, snapshot_space};
+use super::{owners, pools, snapshot_space, zones};
 use crate::commands::cluster_file::{Mirror, Volume};
 
 /// Checks every volume's settings, and creates the new volumes.
@@ -53,7 +53,24 @@ pub(super) fn create(draft: &mut Draft<'_>) {
                 .wrong(&["volume", name, "labels"], "labels work only once all nodes run this release");
         }
     }
+    let has_its_places = draft.plan.steps.is_empty();
     new().for_each(|(name, volume)| create_one(draft, name, volume));
+    if has_its_places {
+        try_creations(draft);
+    }
+}
+
+/// Has the nodes judge the new volumes of a dry run, because only they know their disks. The real run does without,
+/// since it would examine each disk twice.
+fn try_creations(draft: &mut Draft<'_>) {
+    if !draft.options.is_dry_run || draft.present.status.feature_level < u32::from(Level::JOBS) {
+        return;
+    }
+    for step in &draft.plan.steps {
+        if let Step::Create(request) = step {
+            draft.plan.trials.push(VolumeCreate { dry_run: true, ..request.clone() }.into());
+        }
+    }
 }
 
 fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
@@ -116,10 +133,14 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
 fn check_takes(draft: &mut Draft<'_>, volume: &str, node: &str) {
     let path = ["volume", volume, "replicas"];
     draft.need_data_node(&path, node);
-    if draft.present.status.nodes.iter().any(|it| it.name == node && it.closed) {
-        let why = format!(
-            "{node} is emptied, and gets no replica; name another node, or type `blkrepl node undrain {node}`"
-        );
+    let status = &draft.present.status;
+    if status.nodes.iter().any(|it| it.name == node && it.closed) {
+        let why = match status.jobs.iter().find(|job| job.node.as_deref() == Some(node)) {
+            Some(job) => format!("{}, takes the replicas off {node}; name another node", job.title()),
+            None => format!(
+                "{node} is emptied, and gets no replica; name another node, or type `blkrepl node undrain {node}`"
+            ),
+        };
         draft.places.wrong(&path, why);
     }
 }
@@ -246,11 +267,15 @@ fn move_replicas(
     if let Some(wanted) =
         new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all || pool.is_some())
     {
+        pool.iter().for_each(|pool| pools::check_not_emptied(draft, name, pool));
         change_copies(draft, name, wanted, pool, old.replicas.len());
     }
     let mut after = BTreeMap::new();
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
-        if nodes.contains(node) && new.place(node).is_some_and(|place| Some(place) != old.place(node)) {
+        // A job may have moved the replica out of the wished pool.
+        let is_as_wished = new.copies.is_some() && new.storage.is_empty() && stated.is_some() && !binds;
+        let differs = new.place(node).is_some_and(|place| Some(place) != old.place(node));
+        if nodes.contains(node) && differs && !is_as_wished {
             let note = format!(
                 "volume {name}: its replica on {node} stays where it is; to move it, use `blkrepl volume \
                  remove-replica`, and then `add-replica` with --pool or --disk"
@@ -264,11 +289,8 @@ fn move_replicas(
         check_takes(draft, name, node);
         after.insert((*node).clone(), pools::place(draft, name, new, node, &used));
     }
-    if !removed.is_empty()
-        && is_in_one_zone(draft, after.keys())
-        && !is_in_one_zone(draft, old.replicas.iter())
-    {
-        draft.plan.report.remark("volume", name, "puts all its copies into one zone".into());
+    if !removed.is_empty() {
+        zones::foretell(draft, name, &old.replicas, &Vec::from_iter(after.keys().cloned()));
     }
     // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.
     let in_sync =
@@ -293,12 +315,6 @@ fn move_replicas(
         name_nodes(draft, name, &new.replicas);
     }
     after
-}
-
-fn is_in_one_zone<'n>(draft: &Draft<'_>, nodes: impl Iterator<Item = &'n String>) -> bool {
-    let zone =
-        |name: &String| draft.present.status.nodes.iter().find(|node| node.name == *name)?.zone.as_ref();
-    BTreeSet::from_iter(nodes.map(zone)).len() == 1
 }
 
 /// Records the nodes of a volume's replicas as its wish.

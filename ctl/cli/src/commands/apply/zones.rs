@@ -1,5 +1,7 @@
 //! Plans the steps for the table `[zones]`. A node that the file does not name keeps its zone.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use blkrepl_api::request::NodeSet;
 use blkrepl_cluster::Level;
 
@@ -16,4 +18,24 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         }
     }
     draft.target.zones.retain(|_, zone| zone != "none");
+    for (name, volume) in &draft.present.setup.volumes {
+        foretell(draft, name, &volume.replicas, &volume.replicas);
+    }
+}
+
+/// Tells if the file puts the copies of a volume into one zone, where a better layout exists. They lie on the nodes
+/// `before` and `after` it is applied.
+pub(super) fn foretell(draft: &mut Draft<'_>, name: &str, before: &[String], after: &[String]) {
+    let count = |zones: &BTreeMap<String, String>, nodes: &[String]| {
+        BTreeSet::from_iter(nodes.iter().map(|node| zones.get(node))).len()
+    };
+    let present = &draft.present.setup.zones;
+    let has_zones = BTreeSet::from_iter(draft.target.zones.values()).len() > 1;
+    let was_spread = count(present, before) > 1 || present.is_empty() && has_zones && after.len() > 1;
+    if was_spread && count(&draft.target.zones, after) == 1 && !draft.target.zones.is_empty() {
+        let wish = draft.present.status.volume(name).and_then(|view| view.wish.as_ref());
+        let may_move = before == after && wish.is_some_and(|wish| !wish.names(before));
+        let then = if may_move { ", until the cluster has copied one to another zone" } else { "" };
+        draft.plan.report.remark("volume", name, format!("puts all its copies into one zone{then}"));
+    }
 }

@@ -25,7 +25,7 @@ use super::{Operations, pools, snapshot};
 pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeCreate) -> Result<Done, Refusal> {
     let Some(from) = &request.from else { return create::create(ops, request).await };
     let (why, fill, bytes) = match with_job(ops, request, from).await {
-        Ok(wanted) => match create::create(ops, &wanted).await {
+        Ok(wanted) => match create_where_it_fits(ops, &wanted, from).await {
             Err(why) if why.kind == RefusalKind::Exists => (why, wanted.fill, wanted.fill_bytes),
             result => return result,
         },
@@ -33,6 +33,28 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeCreate) -> Res
         Err(why) => return Err(why),
     };
     join(ops, request, from, fill, bytes).await?.ok_or(why)
+}
+
+/// Without `--copies` or `--replicas`, a clone lies on all data nodes. If one of them lacks room, the clone gets the
+/// copies of its source instead.
+async fn create_where_it_fits(
+    ops: &Arc<Operations>,
+    wanted: &VolumeCreate,
+    from: &str,
+) -> Result<Done, Refusal> {
+    let is_everywhere = wanted.copies.is_none() && wanted.replicas.is_empty() && wanted.disks.is_empty();
+    match create::create(ops, wanted).await {
+        Err(why) if is_everywhere && why.kind == RefusalKind::NoRoom => {
+            let state = ops.state();
+            let source = state.volume_by_name(from.split_once('@').map_or(from, |(name, _)| name));
+            let (Some(source), None) = (source, state.volume_by_name(&wanted.volume)) else {
+                return Err(why);
+            };
+            let copies = state.wish(source).copies.try_into().ok();
+            create::create(ops, &VolumeCreate { copies, ..wanted.clone() }).await.map_err(|_| why)
+        }
+        result => result,
+    }
 }
 
 async fn with_job(

@@ -33,6 +33,8 @@ pub(crate) fn report_of(replica: &OwnReplica) -> Option<(VolumeId, VolumeReport)
 
 impl Sight {
     pub(crate) fn new(state: Arc<ClusterState>, voters: BTreeSet<NodeId>, answers: &[Said<'_>]) -> Self {
+        // A node that cannot write to its directory answers, but is of no use in a failover.
+        let answers = Vec::from_iter(answers.iter().copied().filter(|(.., own)| own.dir_fault.is_none()));
         // A node without a lease counts as cut off only if another node has one. If no node has a lease, there is no
         // leader, and the next leader may reach all of them.
         let is_led = answers.iter().any(|(_, _, has_lease, _)| *has_lease == Some(true));

@@ -112,6 +112,7 @@ impl Gathered<'_> {
             routes: self.answers.get(&n.id).map(|a| a.routes.clone()).unwrap_or_default(),
             clients: self.answers.get(&n.id).map(|a| a.clients.clone()).filter(|counts| !counts.is_empty()),
             control_flush_ms: self.answers.get(&n.id).and_then(|a| a.flush_ms),
+            dir_fault: self.answers.get(&n.id).and_then(|a| a.dir_fault.clone()),
             refused: self.answers.values().find_map(|a| a.refused.get(&n.id).cloned()),
             duty: self.state.duties.get(&n.id).copied(),
             closed: self.state.check_open(n.id, None).is_err(),
@@ -141,7 +142,8 @@ impl Gathered<'_> {
                 .find(|one| one.pool == pool.pool && one.path == pool.path)
                 .cloned()
                 .unwrap_or(pool);
-            StorageView { limits: self.state.pools.limits_of(name), ..pool }
+            let emptied = self.state.jobs.has_emptied(node, name);
+            StorageView { limits: self.state.pools.limits_of(name), emptied, ..pool }
         });
         pools.chain(reported().filter(|one| one.pool.is_none()).cloned()).collect()
     }

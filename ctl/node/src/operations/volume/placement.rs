@@ -119,6 +119,12 @@ pub(super) fn surprises(state: &ClusterState, wanted: &VolumeCreate, new: &NewVo
             listed(&bare)
         );
     }
+    let mut pools = new.locations.iter().filter_map(|(node, location)| Some((*node, location.pool()?)));
+    if let Some((_, pool)) = pools.find(|(node, pool)| state.jobs.has_emptied(*node, pool)) {
+        text += &format!(
+            ". Pool {pool} was emptied, so no copy is rebuilt there until you repeat its `pool add`"
+        );
+    }
     if let [first, _, ..] = new.replicas[..]
         && !state.nodes_by_zone().is_empty()
         && state.zone_mates(first, new.replicas.iter().copied()) == new.replicas.len()

@@ -216,7 +216,8 @@ impl Handler<calls::ClaimRoom> for Operations {
         if lacks_room && storage.kind != StorageKind::Lvm {
             return Err(RefusalKind::NoRoom.with(format!(
                 "volume {volume} brings {} to {}, where {} has room for {}: {} are free, {} are claimed by other \
-                 copies, and {} stay free for the volumes there. Free some room, or choose another pool or node",
+                 copies, and {} stay free for the volumes there. Free some room, or choose another pool or node; for a \
+                 new volume, --copies does that",
                 bytes(wanted),
                 self.config.name,
                 storage.label(),

@@ -513,3 +513,20 @@ fn a_volume_stays_in_one_zone_if_an_operator_has_accepted_that() {
     assert_eq!(b.members(), [0, 1]);
     assert!(!b.foresee(&Task::Rebalance { only_primaries: true }).warnings.concat().contains("one zone"));
 }
+
+#[test]
+fn a_copy_that_an_operator_has_moved_to_another_pool_is_rebuilt_in_that_pool() {
+    let mut b = Bench::new("aaaaa", [(8, vec![0])]);
+    b.add_pool("ssd", &[1]);
+    b.add_pool("nvme", &[2, 4]);
+    b.add_pool("slow", &[3]);
+    b.wish(2, Some("ssd"));
+    b.run(5);
+    assert_eq!(b.members(), [0, 1]);
+    b.carry_out(Task::EmptyNode { node: node(0), into: Some("nvme".into()) });
+    assert_eq!(b.members(), [1, 2]);
+    b.restore_after(5);
+    b.ill.insert(node(2), Condition::Away);
+    b.run(60);
+    assert_eq!(b.members(), [1, 4]);
+}
