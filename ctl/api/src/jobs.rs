@@ -56,6 +56,9 @@ pub struct JobView {
     pub begun: u64,
     /// The node that it drains, empties or removes, while that node exists.
     pub node: Option<String>,
+    /// The node on whose machine its command runs, if the job needs that command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs_on: Option<String>,
     /// The volumes that it fills.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
@@ -99,12 +102,14 @@ impl JobView {
             Task::Import(import) => (import.volumes.clone(), Vec::new()),
             _ => Default::default(),
         };
+        let name = |node| Some(state.nodes.get(&node)?.name.clone());
         Self {
             progress: JobProgress::of(job),
             command: job.order.command.clone(),
             by: job.order.by.clone(),
             begun: job.order.time,
-            node: job.order.task.node().and_then(|node| Some(state.nodes.get(&node)?.name.clone())),
+            node: job.order.task.node().and_then(name),
+            runs_on: job.order.task.import().and_then(|import| name(import.node?)),
             volumes,
             stopped,
             state: word,

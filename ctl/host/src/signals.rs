@@ -32,8 +32,7 @@ impl Interrupt {
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, Arc::clone(&flag.0))?;
         }
-        signal_hook::flag::register(SIGHUP, Arc::default())?;
-        Ok(flag)
+        outlive_terminal().map(|()| flag)
     }
 
     /// Lets signals end the process again.
@@ -113,6 +112,14 @@ impl CtrlC {
     pub fn end_process(&self) {
         let _does_not_return = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
+}
+
+/// Lets this process go on when its terminal hangs up.
+///
+/// # Errors
+/// The handler cannot be installed.
+pub fn outlive_terminal() -> std::io::Result<()> {
+    signal_hook::flag::register(SIGHUP, Arc::default()).map(drop)
 }
 
 fn is_ignored(signal: i32) -> bool {

@@ -286,3 +286,43 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         Ok(())
     });
 }
+
+#[test]
+fn a_removal_warns_of_the_feature_level_and_takes_no_later_node_of_its_name_for_the_same() {
+    with_fleet("jobs_names", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        let config = fleet.home("n1/node.toml");
+        let text = fs::read_to_string(&config)?;
+        fs::write(&config, text.replace("[node]", "[node]\nfeature_level_max = 12"))?;
+        fleet.serve("n1")?;
+        fleet.wait_part("n1")?;
+        ["n2", "n3"].iter().try_for_each(|node| fleet.join(node, "n1", &[]))?;
+        fleet.wait_whole("n1")?;
+        for (node, holds_level) in [("n1", true), ("n2", false)] {
+            let said = must(fleet, "n3", &format!("node remove {node} --dry-run"))?.to_string();
+            ensure!(said.contains("feature level") == holds_level, "{said}");
+        }
+
+        fs::write(&config, text)?;
+        restart(fleet, "n1")?;
+        wait_for("the level", SYNC_LIMIT, || {
+            ensure!(fleet.status("n3")?.more["feature_level"] != 12);
+            Ok(())
+        })?;
+        for _ in 0..2 {
+            fleet.json("n3", "node remove n2")?;
+            ensure!(fleet.status("n3")?.nodes.len() == 2, "n2 is still there");
+            fleet.destroy("n2")?;
+            fleet.join("n2", "n1", &[])?;
+        }
+
+        // A drain that has ended does not mean that the node may stop now.
+        fleet.wait_whole("n1")?;
+        fleet.json("n3", &format!("volume create db {VOLUME} --replicas n3"))?;
+        fleet.json("n3", "node drain n1")?;
+        let watch = format!("job watch {}", last_job(fleet)?["id"]);
+        fleet.json("n3", &watch)?;
+        fleet.end("n2", Signal::KILL)?;
+        wait_for("the warning", FAILOVER_LIMIT, || refused(&fleet.typed("n3", &watch)?, &["do not stop n1"]))
+    });
+}

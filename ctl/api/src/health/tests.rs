@@ -171,3 +171,16 @@ fn each_device_gets_its_own_advice() {
     );
     assert_eq!(found.advice, "on n1, for v00, b: map it; for a: unmap a; for c: unmap c");
 }
+
+#[test]
+fn a_restore_stops_with_the_node_on_which_its_command_runs() {
+    let mut status = samples::with(None);
+    let job = serde_json::json!({"id": 4, "parts": 100, "parts_done": 1, "command": "restore", "by": "root", "begun": 0,
+        "state": "running", "text": "writes", "volumes": ["v00"], "runs_on": "n2"});
+    status.jobs.push(serde_json::from_value(job).unwrap());
+    assert_eq!(
+        ["n1", "n2"].map(|node| what_stops(&status, node)),
+        [None, Some("job 4, which fills v00".into())]
+    );
+    assert!(status.health_line().ends_with("; job 4 needs n2"), "{}", status.health_line());
+}

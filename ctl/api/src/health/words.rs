@@ -66,16 +66,29 @@ impl StatusView {
         let health = self.judged();
         let mut phrases = Vec::new();
         if health.level < Severity::Warn {
-            let served: Vec<_> = self.volumes.iter().filter(|v| v.serving).map(|v| v.name.as_str()).collect();
+            let names = |is_filled: bool| {
+                let served =
+                    self.volumes.iter().filter(|it| it.serving && it.unfinished().is_some() == is_filled);
+                Vec::from_iter(served.map(|it| it.name.as_str()))
+            };
             phrases.extend(self.volumes.is_empty().then(|| "there are no volumes yet".into()));
-            phrases.extend(subject(&served, "volumes", ["is served and in sync", "are served and in sync"]));
+            phrases.extend(subject(
+                &names(false),
+                "volumes",
+                ["is served and in sync", "are served and in sync"],
+            ));
+            phrases.extend(subject(&names(true), "volumes", ["is being filled", "are being filled"]));
             let zones = &health.if_zone_dies;
             let what = if !zones.is_empty() && zones.values().all(|loss| *loss == Loss::default()) {
                 "node or zone"
             } else {
                 "node"
             };
-            phrases.extend(health.survives_any_node().then(|| format!("any one {what} may fail")));
+            let needed = self.jobs.iter().find_map(|job| Some((job.progress.id, job.runs_on.as_ref()?)));
+            phrases.extend(match needed {
+                Some((job, node)) => Some(format!("job {job} needs {node}")),
+                None => health.survives_any_node().then(|| format!("any one {what} may fail")),
+            });
             phrases.extend(match &self.mirrors[..] {
                 [] => None,
                 [one] => Some(format!(
@@ -113,7 +126,10 @@ pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
         let plural = if names.len() > 1 { "s" } else { "" };
         (!names.is_empty()).then(|| format!("{noun}{plural} {}", listed(&names)))
     };
-    let all: Vec<_> = [("volume", volumes), ("service", services)].into_iter().filter_map(named).collect();
+    let mut all: Vec<_> =
+        [("volume", volumes), ("service", services)].into_iter().filter_map(named).collect();
+    let jobs = status.jobs.iter().filter(|job| job.runs_on.as_deref() == Some(node));
+    all.extend(jobs.map(|job| format!("job {}, which fills {}", job.progress.id, listed(&job.volumes))));
     let why = if *quorum { ", because the quorum is lost" } else { "" };
     (!all.is_empty()).then(|| all.join(" and ") + why)
 }

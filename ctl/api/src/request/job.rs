@@ -49,6 +49,9 @@ pub struct JobBegin {
     /// if the sender ends early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
+    /// The sender runs on the machine of the asked node, so a drain of that node waits for the job.
+    #[serde(default)]
+    pub is_local: bool,
 }
 
 /// Tell how far the job of a `job_begin` is. The reply is the job, which may have been cancelled.

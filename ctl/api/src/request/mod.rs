@@ -301,7 +301,7 @@ requests! {
     Jobs {} -> Vec<JobView>, Look(Nowhere), AnyNode, Operators;
     JobWatch { job } -> Done, Look(Nowhere), FullNode, Operators;
     JobCancel { job, own: _ } -> Done, Change, FullNode, Operators;
-    JobBegin { command, fills, stops, snapshot } -> JobView, Change, FullNode, Operators;
+    JobBegin { command, fills, stops, snapshot, is_local: _ } -> JobView, Change, FullNode, Operators;
     JobReport { job, state, text, percent } -> JobView, Inspect, FullNode, Operators;
     NodeDrain { node, force } -> Done, Change, FullNode, Operators;
     NodeUndrain { node } -> Done, Change, FullNode, Operators;

@@ -7,8 +7,9 @@ use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::remote::Folder;
 use blkrepl_api::{Done, Refusal, Request, TypedRequest, render, request};
+use blkrepl_cluster::Level;
 use blkrepl_host::console;
-use blkrepl_host::signals::CtrlC;
+use blkrepl_host::signals::{self, CtrlC};
 
 use super::bar::Bar;
 use super::invocation::Invocation;
@@ -86,6 +87,10 @@ impl Invocation {
         self.catch_up();
         // An equal command watches the job that runs already. A node of an earlier release has no jobs.
         let earlier = self.ask(&request::Jobs {}).unwrap_or_default().last().map(|job| job.progress.id);
+        if self.partial_status(&[]).is_ok_and(|status| status.feature_level < Level::JOBS.into()) {
+            // No job can take the work over.
+            signals::outlive_terminal()?;
+        }
         let ctrl_c = CtrlC::catch()?;
         let mut bar = Bar::default();
         let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use blkrepl_api::client;
 use blkrepl_api::jobs::JobState;
+use blkrepl_api::remote::Folder;
 use blkrepl_api::request::{JobBegin, JobReport};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
@@ -73,6 +74,7 @@ impl OwnJob {
 
     /// Begins the job. False if the cluster has not recorded it, and so has not stopped its services.
     pub(crate) fn begin(&self, request: JobBegin) -> bool {
+        let request = JobBegin { is_local: Folder::of(&self.0.socket).is_none(), ..request };
         let Ok(job) = client::ask(&self.0.socket, &request, client::ANSWER_TIMEOUT) else { return false };
         *lock(&self.0.record) = Some((job.progress.id, request));
         let shared = Arc::downgrade(&self.0);

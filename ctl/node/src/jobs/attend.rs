@@ -136,18 +136,27 @@ impl JobRunner {
     }
 
     async fn attend(&self, command: &str, id: u64) -> Result<Stage, Refusal> {
-        let job = self.news(id).await?;
-        if job.end.is_some() || job.progress.obstacle.is_some() {
+        // Only a request that comes after the obstacle shows that the command is still there to report it.
+        let held = self.cluster.state().jobs.get(id).filter(|job| job.progress.obstacle.is_some()).cloned();
+        let obstacle = held.as_ref().and_then(|job| job.progress.obstacle.clone());
+        let job = match held {
+            Some(job) => job,
+            None => self.news(id).await?,
+        };
+        if job.end.is_some() || obstacle.is_some() {
             self.forget(&job);
         }
         if let Some(end) = &job.end {
             return outcome(id, end).map(|()| Stage::Finished);
         }
-        if let Some(obstacle) = job.progress.obstacle {
+        if let Some(obstacle) = obstacle {
             self.cluster.submit(ClusterOp::Job(JobOp::End(id, End::Failed(obstacle.clone())))).await?;
             return Err(obstacle);
         }
-        let text = self.words(&job.progress, true).await;
+        let text = match job.progress.obstacle {
+            Some(_) => format!("job {id} cannot go on"),
+            None => self.words(&job.progress, true).await,
+        };
         self.commands.put(command, Attendance::Watches(id));
         Ok(Stage::Going(Done { job: Some(JobProgress::of(&job)), ..Done::of_cluster(text).going() }))
     }

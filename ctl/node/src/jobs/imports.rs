@@ -27,6 +27,7 @@ pub(crate) async fn begin(runner: &JobRunner, request: &JobBegin) -> Result<JobV
         volumes: request.fills.clone(),
         stopped: request.stops.iter().cloned().collect(),
         snapshot: request.snapshot.as_deref().map(|name| own_snapshot(&state, name)).transpose()?,
+        node: request.is_local.then_some(cluster.config.id),
     });
     let _turn = ONE_AT_A_TIME.lock().await;
     cluster.submit(begin_job(task.clone(), request.command.clone())).await?;

@@ -64,6 +64,9 @@ pub struct Import {
     pub stopped: BTreeSet<String>,
     /// The snapshot that the command makes, of which the volumes are clones. It goes when the job ends.
     pub snapshot: Option<OwnSnapshot>,
+    /// The node on whose machine the command runs; `None` for another machine.
+    #[serde(default)]
+    pub node: Option<NodeId>,
 }
 
 /// A snapshot that only a job needs.

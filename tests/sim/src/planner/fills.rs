@@ -70,7 +70,7 @@ impl World {
         let job = self.state.jobs.last_id + 1;
         let snapshot = is_rehearsal.then(|| OwnSnapshot { volumes: Vec::new(), name: format!("of-{job}") });
         let volumes = vec![self.state.volumes[&volume].name.clone()];
-        if self.begin(Task::Import(Import { volumes, stopped: [].into(), snapshot })) {
+        if self.begin(Task::Import(Import { volumes, stopped: [].into(), snapshot, node: None })) {
             let ticks = self.rng.between(1, 60);
             self.importers.push(Importer { job, volume, is_rehearsal, ticks });
             self.snapshots.extend(is_rehearsal.then_some(Held { job, clone: volume }));

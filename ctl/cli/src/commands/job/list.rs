@@ -1,6 +1,7 @@
 //! `blkrepl job list`.
 
 use blkrepl_api::{jobs, request};
+use blkrepl_cluster::Level;
 use clap::Args;
 
 use crate::help::examples;
@@ -17,6 +18,12 @@ impl JobListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         invocation.catch_up_or_warn();
         let all = invocation.ask(&request::Jobs {})?;
-        invocation.print(&all, || if all.is_empty() { "No jobs.".into() } else { jobs::list(&all) })
+        let none = || match invocation.partial_status(&[]) {
+            Ok(status) if status.feature_level < Level::JOBS.into() => {
+                "No jobs. Below feature level 13, commands do their work themselves, and none is on record."
+            }
+            _ => "No jobs.",
+        };
+        invocation.print(&all, || if all.is_empty() { none().into() } else { jobs::list(&all) })
     }
 }

@@ -59,8 +59,8 @@ impl MirrorTestArgs {
         job.begin(request::JobBegin {
             command: format!("mirror test {}", view.name),
             fills: names.clone(),
-            stops: Vec::new(),
             snapshot,
+            ..Default::default()
         });
         let time = job.end(self.rehearse(invocation, &view, &names, job.interrupt()))?;
         let done = Done::of_cluster(format!(

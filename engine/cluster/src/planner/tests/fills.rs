@@ -17,7 +17,12 @@ fn with_service() -> Bench {
 }
 
 fn restore() -> Task {
-    Task::Import(Import { volumes: vec!["v100".into()], stopped: ["db".into()].into(), snapshot: None })
+    Task::Import(Import {
+        volumes: vec!["v100".into()],
+        stopped: ["db".into()].into(),
+        snapshot: None,
+        node: None,
+    })
 }
 
 fn fill(is_finished: bool) -> ClusterOp {
@@ -93,7 +98,12 @@ fn a_job_starts_no_service_that_an_operator_or_a_later_job_has_stopped() {
 fn the_snapshot_of_a_killed_rehearsal_goes_after_its_clones_are_whole() {
     let mut b = Bench::new("aa", [(8, vec![0, 1])]);
     let snapshot = Some(OwnSnapshot { volumes: vec![V], name: "held".into() });
-    b.begin(Task::Import(Import { volumes: vec!["v100".into()], stopped: BTreeSet::new(), snapshot }));
+    b.begin(Task::Import(Import {
+        volumes: vec!["v100".into()],
+        stopped: BTreeSet::new(),
+        snapshot,
+        node: None,
+    }));
     b.begin_clone();
     b.run(600);
     assert_eq!((b.deleted_snapshots, b.end_of(1), b.end_of(2)), (0, None, None));

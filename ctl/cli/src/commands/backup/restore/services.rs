@@ -55,7 +55,7 @@ impl Restore<'_> {
         let fills = parts.iter().map(|part| part.name.clone()).collect();
         let stops = if self.args.stopped { Vec::new() } else { services.to_vec() };
         self.job.tell("waits until the volumes are free");
-        let is_recorded = self.job.begin(request::JobBegin { command, fills, stops, snapshot: None });
+        let is_recorded = self.job.begin(request::JobBegin { command, fills, stops, ..Default::default() });
         for name in services {
             if !is_recorded || self.args.stopped {
                 self.steer(name, &ServiceAction::Stop)?;
