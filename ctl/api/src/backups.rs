@@ -9,7 +9,7 @@ use blkrepl_cluster::state::ancestry::MirrorPart;
 pub use blkrepl_cluster::state::ancestry::{Deed, Restored};
 use blkrepl_cluster::state::backups::Target;
 pub use blkrepl_cluster::state::backups::{Holding, OpenFork, Removal, TIMES_MAX, place_of};
-pub use blkrepl_cluster::state::protection::{Guard, Guards};
+pub use blkrepl_cluster::state::protection::{Former, Guard, Guards, Had};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use serde::{Deserialize, Serialize};
 

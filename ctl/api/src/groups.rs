@@ -1,6 +1,6 @@
 //! Which volumes belong together. Advice about a volume names those that are backed up or restored with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::backups::{Guard, TargetStatus};
 use crate::services::ServiceView;
@@ -9,6 +9,8 @@ use crate::{StatusView, VolumeView};
 /// An index of a status. Without it, advice for each of many volumes would cost the square of their number.
 #[derive(Default)]
 pub struct Groups<'a> {
+    /// The names of all volumes.
+    names: BTreeSet<&'a str>,
     /// The service of each volume.
     users: BTreeMap<&'a str, &'a ServiceView>,
     /// The names of the volumes that each plan covers.
@@ -29,6 +31,7 @@ impl<'a> Groups<'a> {
             }
         }
         for volume in &status.volumes {
+            groups.names.insert(&volume.name);
             for target in volume.targets() {
                 if let Some(plan) = &target.plan {
                     groups.plans.entry(plan).or_default().push(&volume.name);
@@ -36,10 +39,14 @@ impl<'a> Groups<'a> {
                 groups.by_place.entry(&target.place).or_default().push((volume, target));
             }
             if let Some(lost) = volume.lost_protection.get(&Guard::Backups) {
-                groups.by_loss.entry(lost).or_default().push(&volume.name);
+                groups.by_loss.entry(&lost.words).or_default().push(&volume.name);
             }
         }
         groups
+    }
+
+    pub(crate) fn has(&self, volume: &str) -> bool {
+        self.names.contains(volume)
     }
 
     pub(crate) fn service_of(&self, volume: &str) -> Option<&'a ServiceView> {
@@ -71,7 +78,7 @@ impl<'a> Groups<'a> {
     /// The volumes that have lost the same backups as this one, including it.
     pub(crate) fn lost_with(&self, volume: &VolumeView) -> &[&'a str] {
         let lost = volume.lost_protection.get(&Guard::Backups);
-        lost.and_then(|lost| self.by_loss.get(lost.as_str())).map_or(&[], Vec::as_slice)
+        lost.and_then(|lost| self.by_loss.get(lost.words.as_str())).map_or(&[], Vec::as_slice)
     }
 
     /// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.

@@ -239,6 +239,26 @@ pub fn time_of_day(seconds: u64) -> String {
     format!("{:02}:{:02}", seconds / 3600, seconds / 60 % 60)
 }
 
+/// The flags of `backup plan` that give these settings, apart from `--to`. Each has a space before it.
+pub fn flags(settings: &PlanSettings) -> String {
+    let PlanSettings { to: _, every_s, at_s, keep, full_every_s, check_every_s, rate, freeze, no_compress } =
+        settings;
+    let values = [
+        ("every", every_s.map(exact_span)),
+        ("at", (*at_s > 0).then(|| time_of_day(*at_s))),
+        ("keep", keep.as_ref().map(ToString::to_string)),
+        ("full-every", full_every_s.map(exact_span)),
+        ("check-every", check_every_s.map(exact_span)),
+        ("rate", (*rate > 0).then(|| crate::size::exact_size(*rate))),
+    ];
+    let mut text = String::from_iter(
+        values.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", value?))),
+    );
+    text.extend(freeze.then_some(" --freeze"));
+    text.extend(no_compress.then_some(" --no-compress"));
+    text
+}
+
 impl PlanView {
     /// The view of a plan in a cluster state.
     pub fn of(state: &ClusterState, name: &str, plan: &BackupPlan) -> Self {

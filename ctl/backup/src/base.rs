@@ -45,6 +45,8 @@ pub enum Obstacle {
     IsFirst,
     /// The backup is of another volume with the same name.
     OtherVolume(u64),
+    /// The backup is of the volume's twin at the far site of a mirror.
+    FarSite(u64),
     /// The volume no longer knows what has changed since the backup.
     NoBookmark(u64),
     /// The volume was larger, with this size.
@@ -55,6 +57,8 @@ pub enum Obstacle {
     LongChain(usize),
     /// [`Wish::full_every_s`] has passed since the full image of this time.
     OldChain(u64),
+    /// Room gets short, and only a new chain lets the expired files of this length go.
+    Ballast(u64),
     /// It does rest on that backup, because there is no room for the full image of this length that is due.
     NoRoom(u64),
 }
@@ -95,7 +99,8 @@ impl Plan {
 
     /// If the image is a full one that could be put off: about how long it will be.
     pub fn due_bytes(&self, manifest: &Manifest) -> Option<u64> {
-        let is_due = matches!(self.why, Some(Obstacle::LongChain(_) | Obstacle::OldChain(_)));
+        let is_due =
+            matches!(self.why, Some(Obstacle::LongChain(_) | Obstacle::OldChain(_) | Obstacle::Ballast(_)));
         let last =
             manifest.images.iter().rfind(|last| last.kept && last.volume_id == self.image.volume_id)?;
         is_due.then(|| full_bytes(manifest, last))
@@ -163,7 +168,9 @@ pub(crate) fn choose<T>(
     let is_alike =
         |old: &&Image| old.kept && (old.volume_id == image.volume_id || old.volume == image.volume);
     for previous in manifest.images.iter().rev().filter(is_alike) {
-        let obstacle = if previous.volume_id != image.volume_id {
+        let obstacle = if previous.volume_id != image.volume_id && previous.is_same_volume(image) {
+            Obstacle::FarSite(previous.time)
+        } else if previous.volume_id != image.volume_id {
             Obstacle::OtherVolume(previous.time)
         } else if !has_bookmark(previous.id) {
             Obstacle::NoBookmark(previous.time)
@@ -176,8 +183,9 @@ pub(crate) fn choose<T>(
             let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
             let is_old = wish.full_every_s.is_some_and(|every| age >= every);
             let long = (base.len() >= CHAIN_MAX).then_some(Obstacle::LongChain(base.len()));
-            let due = long.or(is_old.then_some(Obstacle::OldChain(chain[0].time)));
             let needed = full_bytes(manifest, previous);
+            let due = long.or(is_old.then_some(Obstacle::OldChain(chain[0].time)));
+            let due = due.or_else(|| ballast(manifest, &chain, needed, wish.room?));
             if due.is_some()
                 && (wish.room.is_none_or(|room| needed <= room) || base.len() >= CHAIN_WITHOUT_ROOM_MAX)
             {
@@ -191,6 +199,20 @@ pub(crate) fn choose<T>(
         why.get_or_insert(obstacle);
     }
     Ok((None, why.or(Some(Obstacle::IsFirst))))
+}
+
+/// Tells if the next full image, of `needed` bytes, fits now and soon would not, while expired files pile up in a
+/// `chain`. It frees them only if the rule has given up the chain's full image, and keeps no older chain.
+fn ballast(manifest: &Manifest, chain: &[&Image], needed: u64, room: u64) -> Option<Obstacle> {
+    let (full, increments) = chain.split_first()?;
+    let bytes = |is_kept: bool| {
+        increments.iter().filter(|it| it.kept == is_kept).map(|it| it.file_bytes).fold(0, u64::saturating_add)
+    };
+    let is_short = (needed..needed.saturating_mul(2).saturating_add(bytes(true))).contains(&room);
+    let is_older =
+        |image: &Image| image.kept && image.volume_id == full.volume_id && image.number <= full.number;
+    (is_short && bytes(false) >= needed / 4 && bytes(false) > 0 && !manifest.images.iter().any(is_older))
+        .then(|| Obstacle::Ballast(bytes(false).saturating_add(full.file_bytes)))
 }
 
 /// The sums of a chain that is not known to be damaged.

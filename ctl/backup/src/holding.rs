@@ -10,6 +10,7 @@ use blkrepl_api::protection::is_in_future;
 use crate::base::full_bytes;
 use crate::history::{Evidence, History, Line};
 use crate::keeping::Terms;
+use crate::labels::SERIAL_LEAP;
 use crate::listing::{Listing, Surroundings};
 use crate::manifest::{Backup, Image, Owner};
 
@@ -105,6 +106,8 @@ impl<'m> Survey<'m> {
             own: course.head.map(|it| it.file.clone()),
             other: other.file.clone(),
             whole: self.newest_whole(other.branch()).map(|it| it.file.clone()),
+            is_foreign: !evidence.is_of(other)
+                && other.site().is_some_and(|site| site != evidence.record.site),
         };
         let mount = self.around.mount.as_ref();
         Holding {
@@ -167,7 +170,15 @@ impl<'m> Survey<'m> {
         let is_other =
             has_plan && known.count > 0 && known.directory.is_some() && known.directory != holding.directory;
         let was_lost = known.has_vanished && (has_plan || known.directory == holding.directory);
-        holding.has_vanished = is_other || holding.is_behind(known) || was_lost;
+        // The serial of a rebuilt manifest does not show that the newest files were lost together with the manifest.
+        let leap = holding.serial.zip(known.serial).map_or(0, |(own, its)| own.saturating_sub(its));
+        let lacks_newest = known.directory == holding.directory
+            && leap >= SERIAL_LEAP / 2
+            && known
+                .times
+                .last()
+                .is_some_and(|time| !holding.times.contains(time) && holding.times.last() < Some(time));
+        holding.has_vanished = is_other || holding.is_behind(known) || lacks_newest || was_lost;
         if holding.has_vanished {
             let why = "backups or pins have vanished: the directory was emptied or replaced, or has gone back in \
                        time. No rule removes a backup until `backup check` accepts that, and for a day after";

@@ -170,11 +170,13 @@ impl Pruning {
         let keeps_more = |next: &&NextRule| !pool.kept(Some(&next.keep), now).is_subset(&kept);
         let rival = recorded.filter(|it| terms.owner == Owner::Hand && it.keep == terms.keep);
         let rival = rival.and_then(|it| it.next.as_ref()).filter(keeps_more).map(|next| next.keep.clone());
-        // The first --keep that an operator types is no change, and an older format records no rule.
+        // An older format records no rule, so a script that goes on after an upgrade has changed none.
+        let is_of_older_format =
+            terms.owner == Owner::Hand && pool.all.iter().all(|it| it.0[0].owner.is_none());
         let former = match recorded {
             Some(_) if rival.is_some() => &rival,
             Some(recorded) => &recorded.keep,
-            None if terms.owner == Owner::Hand || !listing.has_owners => &terms.keep,
+            None if is_of_older_format || !listing.has_owners => &terms.keep,
             None => &None,
         };
         if let Some(keep) = terms.keep.as_ref().filter(|keep| former.as_ref() != Some(keep)) {
@@ -185,7 +187,8 @@ impl Pruning {
                 pool.all.iter().filter(|it| formerly.contains(&it.id()) && !kept.contains(&it.id()));
             let waiting = Vec::from_iter(waiting.map(|backup| backup.time()));
             // A change that removes nothing now may do so after the next backup.
-            let has_grace = (recorded.is_some() || !waiting.is_empty()) && now - since < GRACE_S;
+            let has_earlier = recorded.is_some() || terms.owner == Owner::Hand && pool.all.len() > 1;
+            let has_grace = (has_earlier || !waiting.is_empty()) && now - since < GRACE_S;
             if !terms.has_consent(recorded, now) && (has_grace || !pool.is_settled) {
                 rule.keep.clone_from(former);
                 kept.extend(formerly);

@@ -19,7 +19,7 @@ use crate::{judged, qemu};
 /// What follows the name of an image in that of its label.
 pub(crate) const LABEL_ENDING: &str = ".json";
 /// More changes than a manifest gets after its last backup, so that a rebuilt one does not seem to have gone back.
-const SERIAL_LEAP: u64 = 1 << 20;
+pub(crate) const SERIAL_LEAP: u64 = 1 << 20;
 /// If more labels change at once, they are not flushed one by one. A label that is lost costs only its entry's hashes.
 const FLUSHED_MAX: usize = 64;
 

@@ -228,6 +228,11 @@ impl Image {
         self.descent.as_ref().map_or(&self.volume_id, |descent| &descent.branch)
     }
 
+    /// The id of the cluster that has made it, unless an earlier release has.
+    pub fn site(&self) -> Option<&str> {
+        Some(&self.descent.as_ref()?.site)
+    }
+
     pub(crate) fn fork(&self) -> Option<&Fork> {
         self.descent.as_ref()?.fork.as_ref()
     }

@@ -8,12 +8,12 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
-use crate::backups::{Guard, OpenFork, Removal, TargetStatus};
+use crate::backups::{Former, Guard, Had, OpenFork, Removal, TargetStatus};
 use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
-use crate::time::span;
-use crate::{StatusView, VolumeView, when};
+use crate::time::{exact_span, span};
+use crate::{StatusView, VolumeView, plans, when};
 
 /// More volumes than this have shared a plan by a label, and not one instant.
 const GROUP_MAX: usize = 16;
@@ -71,22 +71,36 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let lost = &volume.lost_protection;
     let group = groups.lost_with(volume);
     let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
-    let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(plan, name));
+    let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name));
     let new_plan = groups.plan_command(name, group);
-    let command = |guard: &Guard| match guard {
-        Guard::Backups | Guard::Group => join.as_ref().unwrap_or(&new_plan).clone(),
-        Guard::MoreBackups => new_plan.clone(),
-        Guard::Schedule => format!("blkrepl snapshot schedule {name} --keep RULES"),
-        Guard::Mirror => "blkrepl mirror --help".into(),
-        Guard::Grants => format!("blkrepl volume grant {name} --to HOST"),
+    let same_plan = match lost.get(&Guard::Backups).and_then(|had| had.former.as_ref()) {
+        Some(Former::Plan(settings)) => new_plan.clone() + &plans::flags(settings),
+        _ => new_plan.clone(),
     };
-    let words = |(guard, words): (&Guard, &String)| match guard {
-        Guard::Group => format!("backups at one instant with the other volumes of plan {words}"),
-        _ => words.clone(),
+    let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
+        (Guard::Backups | Guard::Group, _) => join.as_ref().unwrap_or(&same_plan).clone(),
+        (Guard::MoreBackups, _) => new_plan.clone(),
+        (Guard::Schedule, Some(Former::Schedule { keep, with })) => {
+            let mut names = BTreeSet::from_iter(with.iter().filter(|it| groups.has(it)).map(String::as_str));
+            names.insert(name);
+            format!("blkrepl snapshot schedule {} --keep {keep}", Vec::from_iter(names).join(","))
+        }
+        (Guard::Schedule, _) => format!("blkrepl snapshot schedule {name} --keep RULES"),
+        (Guard::Repair, former) => {
+            let time =
+                if let Some(Former::Repair(seconds)) = former { exact_span(*seconds) } else { "TIME".into() };
+            format!("blkrepl volume set {name} --restore-after {time}")
+        }
+        (Guard::Mirror, _) => "blkrepl mirror --help".into(),
+        (Guard::Grants, _) => format!("blkrepl volume grant {name} --to HOST"),
+    };
+    let words = |(guard, had): (&Guard, &Had)| match guard {
+        Guard::Group => format!("backups at one instant with the other volumes of plan {}", had.words),
+        _ => had.words.clone(),
     };
     let all = Vec::from_iter(lost.iter().map(words)).join(", ");
     let text = format!("volume {name} has lost what protected its data: {all}");
-    let commands = BTreeSet::from_iter(lost.keys().map(|guard| format!("`{}`", command(guard))));
+    let commands = BTreeSet::from_iter(lost.iter().map(|one| format!("`{}`", command(one))));
     let advice = format!("set that up again: {}", Vec::from_iter(commands).join(", "));
     (!lost.is_empty()).then_some((K::ProtectionLost, text, advice))
 }
@@ -101,7 +115,7 @@ fn backup_command(name: &str, target: &TargetStatus) -> String {
 
 fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Option<Found> {
     let name = &volume.name;
-    let OpenFork { own, other, whole } = target.holding.fork.as_deref()?;
+    let OpenFork { own, other, whole, is_foreign } = target.holding.fork.as_deref()?;
     if mirror_of(status, name).is_some_and(is_standby) {
         return None;
     }
@@ -119,6 +133,14 @@ fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Op
         }
         None => format!("`{}` saves this volume beside that backup", backup_command(name, target)),
     };
+    if *is_foreign {
+        let text =
+            format!("another cluster has backed up a volume named {name} to {}: {other}", target.place);
+        let advice = format!(
+            "if that cluster still runs, give each cluster a directory of its own. Or else, {advice}"
+        );
+        return Some((K::BackupsForked, text, advice));
+    }
     // Only the source of a mirror restores.
     let restore = match whole {
         Some(whole) if !target.is_suspended => {
@@ -300,14 +322,35 @@ mod tests {
     fn the_advice_after_lost_backups_names_the_whole_group_and_a_free_plan() {
         let mut status = cluster(3);
         for volume in &mut status.volumes[..2] {
-            volume.lost_protection.insert(Guard::Backups, "backup plan v00".into());
+            volume.lost_protection.insert(Guard::Backups, String::from("backup plan v00").into());
         }
         let advice = |status: &StatusView| lost(&Groups::of(status), &status.volumes[0]).unwrap().2;
         assert!(advice(&status).contains("`blkrepl backup plan v00 --volumes v00,v01 --to DIR`"));
         protect(&mut status.volumes[2]);
         status.volumes[2].backup.as_mut().unwrap().targets[0].plan = Some("v00".into());
         assert!(advice(&status).contains("`blkrepl backup plan v00-new --volumes v00,v01 --to DIR`"));
-        status.volumes[0].lost_protection.insert(Guard::Group, "v00".into());
+        status.volumes[0].lost_protection.insert(Guard::Group, String::from("v00").into());
         assert!(advice(&status).ends_with(": `blkrepl backup plan v00 --volumes v02,v00`"));
+    }
+
+    #[test]
+    fn the_advice_after_lost_protection_has_the_former_settings() {
+        let mut status = cluster(2);
+        let settings = plans::PlanSettings { at_s: 7200, keep: "7x1d".parse().ok(), ..Default::default() };
+        let all = [
+            (Guard::Backups, Former::Plan(settings.into())),
+            (
+                Guard::Schedule,
+                Former::Schedule { keep: "3x1h".into(), with: vec!["gone".into(), "v01".into()] },
+            ),
+            (Guard::Repair, Former::Repair(1800)),
+        ];
+        status.volumes[0].lost_protection =
+            all.map(|(guard, former)| (guard, Had { words: String::new(), former: Some(former) })).into();
+        assert_eq!(
+            lost(&Groups::of(&status), &status.volumes[0]).unwrap().2,
+            "set that up again: `blkrepl backup plan v00 --to DIR --at 02:00 --keep 7x1d`, `blkrepl snapshot schedule \
+             v00,v01 --keep 3x1h`, `blkrepl volume set v00 --restore-after 30min`"
+        );
     }
 }

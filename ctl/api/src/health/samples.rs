@@ -96,7 +96,9 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             volume.backup = Some(backups(kind))
         }
         K::BackupsForked | K::BackupRuleChanged | K::BackupRoomLow => volume.backup = Some(backups(kind)),
-        K::ProtectionLost => volume.lost_protection = [(Guard::Mirror, "the mirror shop".into())].into(),
+        K::ProtectionLost => {
+            volume.lost_protection = [(Guard::Mirror, String::from("the mirror shop").into())].into()
+        }
         K::Unprotected | K::HalfProtected => expose(kind, status),
         K::MirrorSplit => status.mirrors.push(mirror(MirrorRole::Superseded, Some(45))),
         K::MirrorSwitching => status.mirrors.push(mirror(MirrorRole::Leaving, Some(45))),
@@ -207,6 +209,7 @@ fn backups(kind: K) -> crate::backups::BackupStatus {
         own: Some("v00@b.qcow2".into()),
         other: "v00@a.qcow2".into(),
         whole: Some("v00@a.qcow2".into()),
+        is_foreign: false,
     };
     holding.fork = (kind == K::BackupsForked).then(|| fork.into());
     let removal = Removal { plan: None, former: "7x1d".into(), keep: "1x1d".into(), count: 6, time: 86_400 };

@@ -79,6 +79,8 @@ impl World {
             demand(former.is_none_or(|rule| !keeps(&rule.keep, image)), "B1", || {
                 format!("{file} had no grace")
             })?;
+            let is_first_rule = rule.is_none() && image.owner.is_some() && !terms.has_consent(None, now);
+            demand(!is_first_rule, "B1", || format!("{file} was made without a rule, and had no grace"))?;
             let has_heir = self.has_heir(kept.iter().map(|heir| heir.id.0 as usize).collect(), image);
             demand(has_heir, "B1", || {
                 format!("no backup goes on from {file} of branch {}, which is removed", image.branch())

@@ -97,3 +97,22 @@ fn a_full_image_that_does_not_fit_is_put_off_and_health_learns_its_size() {
     assert!(full.base.is_none() && (needed / 2..needed * 2).contains(&full.file_bytes), "{needed}");
     assert_eq!(lacks(&rig, None), None);
 }
+
+#[test]
+fn a_new_chain_begins_while_its_full_image_still_fits() {
+    for (keep, begins) in [("3x1h", true), ("99x1y,3x1h", false)] {
+        let Some((_top, mut rig)) = Rig::new("backup_ballast", 64 * BLOCK) else { return };
+        rig.keep = Some(keep);
+        rig.write(0..64);
+        let disk = 5 * rig.back_up().image.file_bytes;
+        let mut has_begun = false;
+        for _ in 0..8 {
+            let taken = rig.read().manifest().images.iter().map(|image| image.file_bytes).sum::<u64>();
+            assert!(taken <= disk || !begins, "the disk has filled up");
+            rig.wish.room = Some(disk.saturating_sub(taken));
+            rig.write(0..16);
+            has_begun |= matches!(rig.back_up().why, Some(Obstacle::Ballast(_)));
+        }
+        assert_eq!(has_begun, begins, "{keep}");
+    }
+}

@@ -78,7 +78,10 @@ pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
             (far.guards.has_schedule, Guard::Schedule, "a snapshot schedule at the far site"),
             (far.guards.has_grants, Guard::Grants, "grants at the far site"),
         ];
-        let had = all.into_iter().filter(|(had, ..)| *had).map(|(_, guard, words)| (guard, words.into()));
+        let had = all
+            .into_iter()
+            .filter(|(had, ..)| *had)
+            .map(|(_, guard, words)| (guard, String::from(words).into()));
         state.protection.expect(id, Guards::from_iter(had));
     }
 }
@@ -129,7 +132,7 @@ mod tests {
 
     fn lost(c: &Cluster) -> Vec<(VolumeId, String)> {
         let all = c.state.protection.lost.iter();
-        all.flat_map(|(id, guards)| guards.values().map(|words| (*id, words.clone()))).collect()
+        all.flat_map(|(id, guards)| guards.values().map(|had| (*id, had.words.clone()))).collect()
     }
 
     #[test]

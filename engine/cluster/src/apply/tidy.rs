@@ -44,6 +44,7 @@ impl Earlier {
                     | ClusterOp::Schedule(_)
                     | ClusterOp::Mirror(_)
                     | ClusterOp::Grant { .. }
+                    | ClusterOp::Pool(_)
             ),
         }
     }

@@ -112,6 +112,9 @@ pub struct OpenFork {
     pub other: String,
     /// The newest whole backup of the other branch; `null` if all are damaged.
     pub whole: Option<String>,
+    /// The other branch is of another cluster's volume, which has only the same name.
+    #[serde(default)]
+    pub is_foreign: bool,
 }
 
 /// What a changed rule removes when its grace ends.

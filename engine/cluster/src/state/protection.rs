@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
+use super::plan_settings::PlanSettings;
 use super::services::record::short_line;
 use super::{ClusterState, VolumeRecord};
 use crate::listing::listed;
@@ -31,10 +32,54 @@ pub enum Guard {
     MoreBackups,
     /// A plan backs the volume up at one instant with others. Its words are the plan's name.
     Group,
+    /// The cluster rebuilds its lost copies.
+    Repair,
 }
 
-/// Some kinds of protection, each in words, such as "the backup plan db".
-pub type Guards = BTreeMap<Guard, String>;
+/// What a volume has or had of one kind of protection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Had {
+    /// In words, such as "the backup plan db".
+    pub words: String,
+    /// Its settings, if they are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<Former>,
+}
+
+/// The settings that bring a protection back as it was.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Former {
+    /// Those of a backup plan.
+    Plan(Box<PlanSettings>),
+    /// Those of a snapshot schedule.
+    Schedule {
+        /// Its rule.
+        keep: String,
+        /// The names of its other volumes.
+        with: Vec<String>,
+    },
+    /// The seconds of `--restore-after`.
+    Repair(u64),
+}
+
+/// Some kinds of protection.
+pub type Guards = BTreeMap<Guard, Had>;
+
+impl From<String> for Had {
+    fn from(words: String) -> Self {
+        Self { words, former: None }
+    }
+}
+
+impl Had {
+    /// The other volumes that are protected at the same instant.
+    fn with(&self) -> &[String] {
+        if let Some(Former::Schedule { with, .. }) = &self.former { with } else { &[] }
+    }
+}
 
 /// The words of [`Guard::MoreBackups`] for these plans.
 #[must_use]
@@ -99,7 +144,8 @@ impl Protection {
     /// Notes that a volume is expected to have these `guards`.
     pub(crate) fn expect(&mut self, volume: VolumeId, guards: Guards) {
         if !guards.is_empty() {
-            let guards = guards.into_iter().map(|(guard, words)| (guard, short_line(&words)));
+            let guards =
+                guards.into_iter().map(|(guard, had)| (guard, Had { words: short_line(&had.words), ..had }));
             self.lost.entry(volume).or_default().extend(guards);
         }
     }
@@ -113,32 +159,52 @@ impl ClusterState {
         let plans = Vec::from_iter(
             plans.filter_map(|(name, plan)| Some((name, plan, self.planned_place(plan, volume)?))),
         );
-        let planned = plans.first().map(|(name, _, place)| format!("the backup plan {name} to {place}"));
+        let planned = plans.first().map(|(name, plan, place)| Had {
+            words: format!("the backup plan {name} to {place}"),
+            former: Some(Former::Plan(plan.settings.clone().into())),
+        });
         let names = Vec::from_iter(plans.iter().map(|(name, ..)| *name));
         let group =
-            plans.iter().find(|(_, plan, _)| plan.volumes.len() > 1).map(|(name, ..)| (*name).clone());
+            plans.iter().find(|(_, plan, _)| plan.volumes.len() > 1).map(|(name, ..)| (*name).clone().into());
         let timed = || {
             let targets = self.backups.get(&volume.id)?.targets();
             let (place, _) = targets.iter().find(|(_, target)| target.interval_s.is_some())?;
-            Some(format!("regular backups to {place}"))
+            Some(format!("regular backups to {place}").into())
         };
-        let schedule = self.schedule_of(volume.id);
+        let schedule = self.schedule_of(volume.id).map(|schedule| {
+            let mut with = self.scheduled_names(schedule);
+            with.retain(|name| *name != volume.name);
+            let keep = schedule.keep.to_string();
+            Had {
+                words: format!("a snapshot schedule that keeps {keep}"),
+                former: Some(Former::Schedule { keep, with }),
+            }
+        });
+        let repair = self.pools.rebuilds.get(&volume.id).map(|rebuild| Had {
+            words: "the rebuild of lost copies".into(),
+            former: Some(Former::Repair(rebuild.after_s)),
+        });
         let all = [
             (Guard::Backups, planned.or_else(timed)),
-            (Guard::Schedule, schedule.map(|it| format!("a snapshot schedule that keeps {}", it.keep))),
-            (Guard::Mirror, self.mirror_of(volume.id).map(|(name, _)| format!("the mirror {name}"))),
-            (Guard::MoreBackups, (names.len() > 1).then(|| more_backups(&names))),
+            (Guard::Schedule, schedule),
+            (Guard::Mirror, self.mirror_of(volume.id).map(|(name, _)| format!("the mirror {name}").into())),
+            (Guard::MoreBackups, (names.len() > 1).then(|| more_backups(&names).into())),
             (Guard::Group, group),
-            (Guard::Grants, volume.grants.as_ref().map(|_| "grants".into())),
+            (Guard::Grants, volume.grants.as_ref().map(|_| String::from("grants").into())),
+            (Guard::Repair, repair),
         ];
-        all.into_iter().filter_map(|(guard, words)| Some((guard, words?))).collect()
+        all.into_iter().filter_map(|(guard, had)| Some((guard, had?))).collect()
     }
 
-    /// What a successor of this volume should have. Grants come and go with the guests that use a name.
+    /// What a successor of this volume should have. Grants come and go with the guests that use a name. So do
+    /// volumes whose copies are merely rebuilt.
     pub(crate) fn bequest(&self, volume: &VolumeRecord) -> Guards {
         let mut guards = self.protection.lost.get(&volume.id).cloned().unwrap_or_default();
         guards.extend(self.guards(volume));
         guards.remove(&Guard::Grants);
+        if guards.keys().eq([&Guard::Repair]) {
+            guards.clear();
+        }
         guards
     }
 
@@ -147,7 +213,11 @@ impl ClusterState {
         let still_lost = |(id, lost): (&VolumeId, &Guards)| {
             let present = self.guards(self.volumes.get(id)?);
             let mut lost = lost.clone();
-            lost.retain(|guard, _| !present.contains_key(guard));
+            lost.retain(|guard, had| {
+                let mut with =
+                    had.with().iter().filter(|name| self.volume_by_name(name).is_some_and(|it| it.id != *id));
+                present.get(guard).is_none_or(|now| with.any(|name| !now.with().contains(name)))
+            });
             (!lost.is_empty()).then_some((*id, lost))
         };
         let lost = BTreeMap::from_iter(self.protection.lost.iter().filter_map(still_lost));

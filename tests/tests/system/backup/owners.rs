@@ -151,3 +151,60 @@ fn a_plan_that_a_file_renames_does_not_take_an_empty_mount_point() {
         Ok(())
     });
 }
+
+#[test]
+fn the_first_rule_gives_notice_and_the_file_of_a_removed_backup_stands_for_no_other() {
+    with_backups("backup_first_rule", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let run = |line: &str| finish(command(cluster, "n1", dir, line));
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        must("backup vol0 --to DIR --pin")?;
+        let plain = must("backup vol0 --to DIR")?;
+        let first = must("backup vol0 --to DIR --keep 1x1s")?;
+        ensure!(first["waiting"] == serde_json::json!([plain["time"]]) && listed(dir)?.len() == 3, "{first}");
+        must("backup vol0 --to DIR --keep 1x1s --yes")?;
+        refused(
+            &run(&format!("restore --from DIR --at {} --as copy", file_of(&plain)))?,
+            &["has no backup"],
+        )?;
+
+        for (every, is_told) in [("1d", false), ("12h", true)] {
+            let told = must(&format!("backup vol0 --to DIR --every {every}"))?;
+            ensure!(text(&told["text"]).contains("a timer with another --every") == is_told, "{told}");
+        }
+
+        // A directory whose newest backup is lost together with the manifest has gone back in time.
+        let newest = must("backup vol0 --to DIR")?;
+        let lost = ["", ".json", ".sums"].map(|ending| format!("{}{ending}", file_of(&newest)));
+        for name in lost.iter().map(String::as_str).chain(["manifest.json", "manifest-copy.json"]) {
+            fs::remove_file(dir.join(name))?;
+        }
+        must("backup vol0 --to DIR")?;
+        let health = cluster.cli("n1", &["health"])?.stdout;
+        ensure!(health.contains("backups or pins have vanished"), "{health}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_volume_that_is_missing_from_its_group_comes_back_with_its_protection() {
+    with_backups("backup_missing_one", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let run = |line: &str| finish(command(cluster, "n1", dir, line));
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        must("volume create wal --size 1MiB")?;
+        let mut models = [Model::blank("vol0", MIB, 1), Model::blank("wal", MIB, 2)];
+        models.iter_mut().try_for_each(|model| model.touch(cluster))?;
+        must("snapshot schedule vol0,wal --keep 3x1d")?;
+        must("backup plan shop --volumes vol0,wal --to DIR --every 366d")?;
+        let saved = must("backup run shop")?;
+        wait_for("the deletion", SYNC_LIMIT, || must("volume delete wal --yes"))?;
+        refused(&run("restore --from shop")?, &["add --volume wal"])?;
+        must(&format!("restore --from shop --at {} --in-place", file_of(&saved[0])))?;
+        models.iter().try_for_each(|model| check_volume(cluster, model.name, &model.content))?;
+        let advice = findings(cluster, &["protection_lost"])?.remove(0)["advice"].take();
+        ensure!(text(&advice).contains("schedule vol0,wal --keep 3x1d"), "{advice}");
+        follow(cluster, text(&advice).split(';').next().unwrap_or_default())?;
+        findings(cluster, &[]).map(drop)
+    });
+}

@@ -147,7 +147,14 @@ impl<'a> Job<'a> {
         let points = Points::of(self.invocation, directory, &names, self.interrupt);
         points.tidy(directory)?;
         // This makes room on a full disk, if --keep has become shorter. If it fails, the backup is still worth trying.
-        let pruned = self.expire(directory).unwrap_or_default().removed;
+        // A first rule waits for this backup, so that it sees whether there were others before.
+        let manifest = directory.manifest();
+        let is_first_rule = self.owner == Owner::Hand
+            && self.terms.as_ref().is_some_and(|terms| terms.consent.is_none())
+            && manifest.has_owner(&Owner::Hand)
+            && !self.volumes.iter().any(|volume| manifest.has_rule(&Owner::Hand, &volume.id));
+        let pruned =
+            if is_first_rule { Vec::new() } else { self.expire(directory).unwrap_or_default().removed };
         let mut room = directory.room();
         let mut has_due_full = false;
         let mut taken = self.write(directory, &points, room, &mut has_due_full);
@@ -304,6 +311,12 @@ fn reason(obstacle: &Obstacle, name: &str) -> String {
                 "{} is of another volume named {name}; --keep leaves the backups of that volume alone",
                 of(time)
             )
+        }
+        Obstacle::FarSite(time) => {
+            format!("{} is of the far site, which alone removes its backups", of(time))
+        }
+        Obstacle::Ballast(length) => {
+            format!("room gets short, and only a new chain lets {} of expired files go", bytes(*length))
         }
         Obstacle::NoBookmark(time) => format!("{name} no longer has the bookmark of {}", of(time)),
         Obstacle::WasLarger(time, size) => format!("{name} had {} in {}", bytes(*size), of(time)),

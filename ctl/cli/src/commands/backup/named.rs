@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use blkrepl_api::health::listed;
+use blkrepl_api::plans::GroupView;
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::Directory;
 
@@ -12,7 +13,7 @@ use crate::run::Invocation;
 /// What a path or a name stands for.
 pub(super) enum Named {
     One(PathBuf),
-    /// The directories of a plan with a label, each with its volumes.
+    /// The directories of a plan with a label, or below a path, each with its volumes.
     Several(Vec<(PathBuf, Vec<String>)>),
 }
 
@@ -25,31 +26,36 @@ impl Named {
         let name = if path.is_relative() && Directory::is_absent(path) { name } else { None };
         let plans =
             name.and_then(|name| invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok());
-        let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::One(path.into()) };
+        let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::below(path, &[]) };
         let to = Path::new(&plan.spec.settings.to);
         match parts.next() {
             Some(_) if plan.spec.labels.is_empty() || parts.next().is_some() => Self::One(path.into()),
             Some(below) => Self::One(to.join(below)),
             None if plan.spec.labels.is_empty() => Self::One(to.into()),
-            None => {
-                // The directories of deleted volumes are still there.
-                let entries = to.read_dir().into_iter().flatten().flatten();
-                let mut dirs = Vec::from_iter(entries.map(|entry| entry.path()));
-                dirs.retain(|dir| dir.is_dir() && !Directory::is_absent(dir));
-                dirs.sort();
-                let with_volumes = |dir: PathBuf| {
-                    let group = plan.groups.iter().find(|group| Path::new(&group.place) == dir);
-                    let own =
-                        || Vec::from_iter(dir.file_name().map(|name| name.to_string_lossy().into_owned()));
-                    let volumes = group.map_or_else(own, |group| group.volumes.clone());
-                    (dir, volumes)
-                };
-                if dirs.is_empty() {
-                    Self::One(to.into())
-                } else {
-                    Self::Several(dirs.into_iter().map(with_volumes).collect())
-                }
-            }
+            None => Self::below(to, &plan.groups),
+        }
+    }
+
+    /// The directories of backups in `to`, unless it is one itself. Those of deleted volumes are still there, and a new
+    /// cluster knows none of their `groups`.
+    fn below(to: &Path, groups: &[GroupView]) -> Self {
+        if groups.is_empty() && !Directory::is_absent(to) {
+            return Self::One(to.into());
+        }
+        let entries = to.read_dir().into_iter().flatten().flatten();
+        let mut dirs = Vec::from_iter(entries.map(|entry| entry.path()));
+        dirs.retain(|dir| dir.is_dir() && !Directory::is_absent(dir));
+        dirs.sort();
+        let with_volumes = |dir: PathBuf| {
+            let group = groups.iter().find(|group| Path::new(&group.place) == dir);
+            let own = || Vec::from_iter(dir.file_name().map(|name| name.to_string_lossy().into_owned()));
+            let volumes = group.map_or_else(own, |group| group.volumes.clone());
+            (dir, volumes)
+        };
+        if dirs.is_empty() {
+            Self::One(to.into())
+        } else {
+            Self::Several(dirs.into_iter().map(with_volumes).collect())
         }
     }
 }
@@ -66,9 +72,10 @@ pub(super) fn one(invocation: &Invocation, path: &Path, hints: &[String]) -> Res
     let volume_of = |hint: &String| hint.split('@').next().unwrap_or_default().to_owned();
     all.retain(|(_, volumes)| hints.iter().all(|hint| volumes.contains(&volume_of(hint))));
     match &all[..] {
-        [(only, _)] => Ok(only.clone()),
+        // Below a path that should have had backups, the only directory may be an old copy.
+        [(only, _)] if !hints.is_empty() || !path.is_dir() => Ok(only.clone()),
         _ => Err(Refusal::invalid(format!(
-            "plan {} has a directory for each service or volume; name one of {}",
+            "{} has a directory for each service or volume; name one of {}",
             path.display(),
             listed(&names)
         ))

@@ -228,6 +228,7 @@ impl TakeArgs {
             record.holdings(&directory, None);
         }
         job.has_gone_back = record.has_gone_back();
+        let left_behind = self.left_behind(&job, &directory);
         let recent = self.recent(&mut job, &mut directory, begun).map_err(failed)?;
         let mut taken = match recent {
             Some(time) => {
@@ -242,9 +243,23 @@ impl TakeArgs {
         let pruned =
             if recent.is_none() || self.yes { job.prune(&mut directory, &mut taken) } else { Ok(()) };
         record.holdings(&directory, None);
+        taken.text.extend(left_behind);
         print(&taken)?;
         pruned.map(|()| {
             self.every.is_some() && recent.is_none() && record::is_check_due(&directory, CHECK_INTERVAL_S)
+        })
+    }
+
+    /// A line for the first run of a timer whose interval has changed. Its rule leaves the earlier backups alone.
+    fn left_behind(&self, job: &Job<'_>, directory: &Directory) -> Option<String> {
+        let manifest = directory.manifest();
+        let own = manifest.images.iter().filter(|image| image.kept && image.volume_id == job.volumes[0].id);
+        let count = own.filter(|image| matches!(image.owner, Some(Owner::Timer(_)))).count();
+        (self.every.is_some() && count > 0 && !manifest.has_owner(&job.owner)).then(|| {
+            format!(
+                "\n{count} backups are of a timer with another --every. If that timer has ended, they stay until \
+                 `blkrepl backup delete`"
+            )
         })
     }
 

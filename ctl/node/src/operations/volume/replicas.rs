@@ -471,8 +471,8 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         state
             .guards(record)
             .into_iter()
-            .filter(|it| !matches!(it.0, Guard::Grants | Guard::Group))
-            .map(|it| it.1),
+            .filter(|it| !matches!(it.0, Guard::Grants | Guard::Group | Guard::Repair))
+            .map(|it| it.1.words),
     );
     let ends = if guards.is_empty() { String::new() } else { format!("; it leaves {}", listed(&guards)) };
     if is_dry {

@@ -1,5 +1,7 @@
 //! Chooses the backup, its volumes, and the names that they get.
 
+use std::str::FromStr;
+
 use anyhow::{Result, ensure};
 use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
@@ -11,6 +13,22 @@ use blkrepl_transfer::member_id;
 use super::RestoreArgs;
 use crate::run::Invocation;
 
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct At {
+    time: u64,
+    /// It names the file of a backup, so no earlier backup will do.
+    is_file: bool,
+}
+
+impl FromStr for At {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        text.parse().map(|Until(time)| Self { time, is_file: text.trim().ends_with(".qcow2") })
+    }
+}
+
 impl RestoreArgs {
     /// The backup to restore, and each of its chosen images with the name of the volume that gets it.
     pub(super) fn choose<'m>(
@@ -21,6 +39,7 @@ impl RestoreArgs {
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
         let mut backup = self.backup(history, all, &volumes)?;
+        self.check_not_foreign(invocation, all, backup)?;
         let names = self.names.as_ref().unwrap_or(&volumes);
         let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
         if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
@@ -53,8 +72,42 @@ impl RestoreArgs {
         Ok(Some(names.iter().map(|name| former(name).unwrap_or(name).clone()).collect()))
     }
 
+    fn is_exact(&self) -> bool {
+        self.exactly || self.at.is_some_and(|at| at.is_file)
+    }
+
     fn allows(&self, backup: &Backup<'_>) -> bool {
-        self.at.is_none_or(|Until(until)| backup.time() == until || backup.time() < until && !self.exactly)
+        self.at.is_none_or(|at| backup.time() == at.time || backup.time() < at.time && !self.is_exact())
+    }
+
+    /// Fails if the newest `backup` is another cluster's, while a volume of this cluster has backups under its name.
+    fn check_not_foreign(
+        &self,
+        invocation: &Invocation,
+        all: &[Backup<'_>],
+        backup: Backup<'_>,
+    ) -> Result<()> {
+        for image in backup.0.iter().filter(|image| self.at.is_none() && image.site().is_some()) {
+            let is_strange = |other: &&Image| {
+                other.volume == image.volume
+                    && !other.is_same_volume(image)
+                    && other.site().is_some_and(|own| Some(own) != image.site())
+            };
+            let mut others = all.iter().flat_map(|backup| backup.0).filter(is_strange).peekable();
+            if others.peek().is_none() {
+                continue;
+            }
+            let status = invocation.partial_status(&[&image.volume])?;
+            let id = status.volume(&image.volume).map(|volume| &volume.id);
+            if let Some(own) = others.rfind(|other| Some(&other.volume_id) == id) {
+                return Err(Refusal::invalid(format!(
+                    "the newest backup of {} is another cluster's. Choose --at {} for this cluster's, or else --at {}",
+                    image.volume, own.file, image.file
+                ))
+                .into());
+            }
+        }
+        Ok(())
     }
 
     /// The volumes to restore, in the order of the new names.
@@ -145,7 +198,7 @@ impl RestoreArgs {
                 "no backup in {dir} has {names} at one instant; restore each by itself with --volume"
             )));
         };
-        let until = self.at.map(|Until(until)| until);
+        let until = self.at.map(|at| at.time);
         if until.is_none()
             && let Some(filled) = with_data(&backups, *newest)
         {
@@ -164,7 +217,7 @@ impl RestoreArgs {
         chosen.ok_or_else(|| {
             RefusalKind::NotFound.with(format!(
                 "{dir} has no backup of {names} {} {}; the oldest is of {}",
-                if self.exactly { "at" } else { "up to" },
+                if self.is_exact() { "at" } else { "up to" },
                 when::shown(until.unwrap_or_default()),
                 when::shown(oldest.time())
             ))

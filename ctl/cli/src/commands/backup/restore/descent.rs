@@ -1,7 +1,8 @@
 //! A restore is an operator's choice of a branch, so the backups that follow it are no surprise.
 
 use anyhow::Result;
-use blkrepl_api::backups::{Deed, Guard, Guards};
+use blkrepl_api::backups::{Deed, Former, Guard, Guards, Had};
+use blkrepl_api::request;
 use blkrepl_backup::{Directory, Format, History};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::state::protection::more_backups;
@@ -25,13 +26,27 @@ impl Restore<'_> {
         let mut had = Guards::new();
         if self.args.names.is_none() && volume.id != part.image.volume_id {
             let setup = description::read(self.directory, self.backup);
-            let planned = setup.plans.keys().next().map(|name| format!("the backup plan {name}"));
+            let planned = setup.plans.first_key_value().map(|(name, plan)| Had {
+                words: format!("the backup plan {name}"),
+                former: Some(Former::Plan(plan.settings.clone().into())),
+            });
             let timed =
                 part.image.every_s.map(|_| format!("regular backups to {}", self.args.from.display()));
-            had.extend(planned.or(timed).map(|words| (Guard::Backups, words)));
+            had.extend(planned.or(timed.map(Had::from)).map(|backups| (Guard::Backups, backups)));
             let plans = Vec::from_iter(setup.plans.keys());
-            had.extend((plans.len() > 1).then(|| (Guard::MoreBackups, more_backups(&plans))));
-            had.extend(setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}"))));
+            had.extend((plans.len() > 1).then(|| (Guard::MoreBackups, more_backups(&plans).into())));
+            had.extend(
+                setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}").into())),
+            );
+            // The other volumes of its plan may still have that plan.
+            let present = self.invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
+            let group = present.into_iter().find(|plan| {
+                let former = setup.plans.get(&plan.name).filter(|former| former.volumes.contains(&part.name));
+                former.is_some_and(|former| {
+                    plan.spec.volumes.iter().any(|it| *it != part.name && former.volumes.contains(it))
+                })
+            });
+            had.extend(group.map(|plan| (Guard::Group, plan.name.into())));
         }
         Ok(evidence::tell(
             self.invocation,

@@ -26,8 +26,8 @@ use blkrepl_transfer::{
     wait_unused,
 };
 
-use super::super::evidence;
 use super::super::points::patiently;
+use super::super::{description, evidence};
 use super::{Part, Restore, advised, counter};
 
 /// How long the nodes may take to replace the files of a volume's replicas.
@@ -45,6 +45,7 @@ impl Restore<'_> {
         self.invocation.check_level(Level::PLANS, "restore in place")?;
         self.invocation.catch_up_or_fail()?;
         let status = self.invocation.status()?;
+        let (parts, missing) = self.split_off_missing(parts, &status);
         let volumes = parts.iter_mut().map(|part| self.find(part, &status)).collect::<Result<Vec<_>>>()?;
         let names = Vec::from_iter(parts.iter().map(|part| part.name.clone()));
         let enabled = self.enabled_services(&status, &names)?;
@@ -64,31 +65,57 @@ impl Restore<'_> {
                 console::err(text);
             }
         }
+        plan.extend(missing.iter().map(|part| format!("volume {} is missing, and is created", part.name)));
         plan.extend(self.check_users(&status, &volumes, &enabled)?);
         if self.args.confirm.is_dry_run() {
             return Ok((plan, Vec::new()));
         }
         self.args.confirm.consent(&format!("would restore {}\n{}", self.which(), plan.join("\n")))?;
         go_on(self.interrupt)?;
-        console::err(format_args!("restoring {}", self.which()));
+        let mut lines = Vec::new();
+        if missing.is_empty() {
+            console::err(format_args!("restoring {}", self.which()));
+        } else {
+            lines = self.fill_all(missing, &description::read(self.directory, self.backup), &status)?;
+        }
         let mut starting = enabled.clone();
         let differences = self.prepare(parts, &status, &volumes, &mut starting).map_err(|error| {
             let is_undone = self.undo(parts, &volumes).is_ok_and(|is_undone| is_undone);
             self.enable(&enabled).unwrap_or_else(console::err);
             if is_undone {
-                retold(&error, |why| format!("{why}. Nothing was changed"))
+                let what = if missing.is_empty() { "changed" } else { "overwritten" };
+                retold(&error, |why| format!("{why}. Nothing was {what}"))
             } else {
                 self.unfinished(&error, parts)
             }
         })?;
-        let mut lines =
-            self.overwrite(parts, &volumes, &differences).map_err(|error| self.unfinished(&error, parts))?;
+        lines.extend(
+            self.overwrite(parts, &volumes, &differences).map_err(|error| self.unfinished(&error, parts))?,
+        );
         if self.args.despite_damage {
             self.start(&mut starting, parts)?;
         }
         self.drop_stopped(&mut starting)?;
         lines.extend(self.left_stopped(parts, &starting)?);
         Ok((lines, starting))
+    }
+
+    /// The parts whose volumes exist, and the others. A backup may have a volume that a machine's older image lacks.
+    fn split_off_missing<'p, 'b>(
+        &self,
+        parts: &'p mut [Part<'b>],
+        status: &StatusView,
+    ) -> (&'p mut [Part<'b>], &'p mut [Part<'b>]) {
+        let is_missing = |part: &Part<'_>| {
+            self.args.names.is_none()
+                && status
+                    .volumes
+                    .iter()
+                    .all(|volume| volume.id != part.image.volume_id && volume.name != part.name)
+        };
+        parts.sort_by_key(is_missing);
+        let present = parts.partition_point(|part| !is_missing(part));
+        parts.split_at_mut(if present == 0 { parts.len() } else { present })
     }
 
     /// The volume to overwrite. Unless `--as` names it, that is the very volume that was backed up, or an empty one.

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow, ensure};
 use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::time::span;
-use blkrepl_api::when::{self, Until};
+use blkrepl_api::when;
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::{Backup, Damage, Directory, History, Image, ImageReader, Listing, Loss};
 use blkrepl_host::args::local_path;
@@ -65,7 +65,7 @@ pub(crate) struct RestoreArgs {
     /// Take the newest backup up to this time, such as yesterday, 2026-03-01, '2026-03-01 02:00' or '2h ago'. A day
     /// counts to its end. Times are in UTC, unless they end with an offset such as +01:00 [default: the newest backup].
     #[arg(long, value_name = "TIME")]
-    at: Option<Until>,
+    at: Option<choice::At>,
     /// Fail unless a backup is of the very second that --at names, as when that backup was pruned meanwhile.
     #[arg(long, requires = "at")]
     exactly: bool,

@@ -23,8 +23,10 @@ impl Restore<'_> {
             return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
         }
         let mut empty = Vec::new();
+        let missing =
+            Vec::from_iter(parts.iter().map(|part| &*part.name).filter(|it| status.volume(it).is_none()));
         for part in parts.iter() {
-            empty.extend(self.is_to_fill(part, &status)?.then(|| part.name.clone()));
+            empty.extend(self.is_to_fill(part, &status, &missing)?.then(|| part.name.clone()));
         }
         // A service that `apply` has started on empty volumes fails again and again.
         let mut services = self.enabled_services(&status, &empty)?;
@@ -66,14 +68,24 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// True if the volume exists, and is empty or unfinished. Fails if it has data that is not this backup's.
-    fn is_to_fill(&self, Part { image, name, .. }: &Part<'_>, status: &StatusView) -> Result<bool> {
+    /// True if the volume exists, and is empty or unfinished. Fails if it has data that is not this backup's. The
+    /// cluster lacks the `missing` volumes of the backup.
+    fn is_to_fill(
+        &self,
+        Part { image, name, .. }: &Part<'_>,
+        status: &StatusView,
+        missing: &[&str],
+    ) -> Result<bool> {
         let Some(volume) = status.volume(name) else { return Ok(false) };
         let is_own = volume.fill.as_ref().is_some_and(|fill| fill.source == self.source(image).0);
         if volume.unfinished().is_some() || is_own && self.args.placement.if_missing {
             return Ok(volume.unfinished().is_some());
         }
-        let rest = if is_own { ". To finish a restore that was cut short, add --if-missing" } else { "" };
+        let rest = match missing {
+            _ if is_own => ". To finish a restore that was cut short, add --if-missing".into(),
+            [] => String::new(),
+            _ => format!(". To bring back only what is missing, add --volume {}", missing.join(",")),
+        };
         let text = format!(
             "volume {name} has data; --in-place overwrites it, and --as NAME makes a copy beside it{rest}"
         );
@@ -84,7 +96,12 @@ impl Restore<'_> {
         Ok(true)
     }
 
-    fn fill_all(&self, parts: &mut [Part<'_>], setup: &Setup, status: &StatusView) -> Result<Vec<String>> {
+    pub(super) fn fill_all(
+        &self,
+        parts: &mut [Part<'_>],
+        setup: &Setup,
+        status: &StatusView,
+    ) -> Result<Vec<String>> {
         let mut planned = Vec::new();
         let mut lines = Vec::new();
         for part in parts.iter_mut() {
@@ -169,9 +186,10 @@ fn placement_words(wanted: &request::VolumeCreate, old: Option<&Volume>, status:
             ", with at least {least} of its {copies} copies; the cluster adds the others when it can"
         );
     }
-    if let (None, Some(pool), Some(_)) = (&wanted.pool, old.and_then(|old| old.pool.as_ref()), wanted.copies)
-    {
-        text += &format!(", not bound to its former pool {pool}");
+    match (&wanted.pool, old.and_then(|old| old.pool.as_ref()), wanted.copies) {
+        (None, Some(pool), Some(_)) => text += &format!(", not bound to its former pool {pool}"),
+        (Some(pool), Some(former), _) if pool != former => text += &format!(", in pool {pool}"),
+        _ => {}
     }
     text
 }

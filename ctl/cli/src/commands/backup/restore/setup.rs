@@ -5,17 +5,15 @@ use std::path::Path;
 use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
-use blkrepl_api::plans::PlanSpec;
+use blkrepl_api::plans::{self, PlanSpec};
 use blkrepl_api::services::ServiceAction;
 use blkrepl_api::{NodeKind, NodeView, OptionsView, StatusView, labels, request};
 use blkrepl_backup::Owner;
 use blkrepl_cluster::Level;
 use blkrepl_transfer::retold;
-use toml::Value;
 
 use super::super::record;
 use super::{Part, Restore};
-use crate::commands::cluster_file::protection::plan_keys;
 use crate::commands::cluster_file::{Service, Setup, Volume};
 use crate::commands::service::print::to_toml;
 
@@ -177,7 +175,22 @@ fn candidates<'s>(wanted: &request::VolumeCreate, status: &'s StatusView) -> Vec
 }
 
 fn has_pool(node: &NodeView, pool: &Option<String>) -> bool {
-    node.storage.iter().any(|it| it.pool == *pool)
+    node.storage.iter().any(|it| it.pool == *pool && !it.emptied)
+}
+
+/// The pool of the `old` volume. If that pool was emptied since, and only one other is in use, that one.
+fn pool_after(old: &Volume, status: &StatusView) -> Option<String> {
+    let pools = status.nodes.iter().flat_map(|node| &node.storage).filter(|it| it.pool.is_some());
+    let (emptied, open): (Vec<_>, Vec<_>) = pools.partition(|it| it.emptied);
+    match &open[..] {
+        [first, ..]
+            if emptied.iter().any(|it| it.pool == old.pool)
+                && open.iter().all(|it| it.pool == first.pool) =>
+        {
+            first.pool.clone()
+        }
+        _ => old.pool.clone(),
+    }
 }
 
 /// Gives a new volume the pool of the `old` one, if enough nodes have that pool for its `copies`; `None`: all nodes.
@@ -188,11 +201,12 @@ fn inherit_pool(
     status: &StatusView,
 ) {
     let nodes = candidates(wanted, status);
+    let pool = pool_after(old, status);
     // A silent node does not tell its pools.
-    let with_pool = nodes.iter().filter(|node| !node.reachable || has_pool(node, &old.pool)).count();
+    let with_pool = nodes.iter().filter(|node| !node.reachable || has_pool(node, &pool)).count();
     let needed = copies.unwrap_or(usize::MAX).min(nodes.len());
-    if wanted.pool.is_none() && with_pool >= needed && nodes.iter().any(|node| has_pool(node, &old.pool)) {
-        wanted.pool.clone_from(&old.pool);
+    if wanted.pool.is_none() && with_pool >= needed && nodes.iter().any(|node| has_pool(node, &pool)) {
+        wanted.pool = pool;
     }
 }
 
@@ -229,17 +243,13 @@ fn command(name: &str, plan: &PlanSpec, from: Option<&Path>) -> String {
             plan.settings.to.truncate(plan.settings.to.rfind('/').unwrap_or(0));
         }
     }
-    let plan = &plan;
-    let flags = plan_keys(plan).into_iter().filter_map(|(key, value)| {
-        let value = match value? {
-            Value::String(text) => format!(" {}", quoted(&text)),
-            Value::Array(_) => format!(" {}", plan.volumes.join(",")),
-            Value::Table(_) => format!(" {}", quoted(&labels::text(&plan.labels))),
-            _ => String::new(),
-        };
-        Some(format!(" --{}{value}", key.replace('_', "-")))
-    });
-    format!("blkrepl backup plan {name}{} --replaced", String::from_iter(flags))
+    let mut text = format!("blkrepl backup plan {name}");
+    text.extend(plan.service.iter().map(|service| format!(" --service {service}")));
+    text.extend((!plan.volumes.is_empty()).then(|| format!(" --volumes {}", plan.volumes.join(","))));
+    text.extend(
+        (!plan.labels.is_empty()).then(|| format!(" --label {}", quoted(&labels::text(&plan.labels)))),
+    );
+    format!("{text} --to {}{} --replaced", quoted(&plan.settings.to), plans::flags(&plan.settings))
 }
 
 #[cfg(test)]
@@ -263,6 +273,13 @@ mod tests {
             inherit_pool(&mut wanted, old, copies, &status);
             assert_eq!(wanted.pool.is_some(), has_it, "{copies:?}");
         }
+        let next = blkrepl_api::storage::StorageView {
+            pool: Some("next".into()),
+            ..status.nodes[0].storage[0].clone()
+        };
+        status.nodes[0].storage[0].emptied = true;
+        status.nodes[0].storage.push(next);
+        assert_eq!(pool_after(old, &status).as_deref(), Some("next"));
     }
 
     #[test]
