@@ -1,11 +1,12 @@
 //! What planning costs the leader of the largest cluster: whether it keeps its lease, and how much of a processor it
-//! takes while nothing is to do. All nodes run on this machine, and half of them have replicas.
+//! takes while nothing is to do. All nodes run on this machine, and a quarter of them have replicas.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::usage::cpu_time;
+use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, status};
 use serde_json::{Value, json};
 
@@ -24,14 +25,8 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
     let (nodes, volumes) = if options.quick { QUICK } else { LARGEST };
     let volumes = options.volumes.last().copied().unwrap_or(volumes);
     let mut bed = Bed::start_as(&options.dir, ClusterOptions::with_data_nodes(1 << 20, nodes as u64))?;
+    create(&mut bed.cluster, volumes, nodes.div_ceil(4).max(3))?;
     let cluster = &bed.cluster;
-    cluster.wait_formed()?;
-    let pair =
-        |number: usize| [number, number + 1].map(|at| format!("n{}", 1 + at % nodes.div_ceil(2))).join(",");
-    let begun = Instant::now();
-    cluster.create_many_on(0..volumes, 1 << 20, pair)?;
-    report.number(&format!("{volumes} volumes are created"), begun.elapsed().as_secs_f64(), "s");
-    cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)?;
     let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
 
     let (rest, idle) = if options.quick { (IDLE / 5, IDLE / 5) } else { (REST, 6 * IDLE) };
@@ -48,6 +43,27 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
     let all = Vec::from_iter(cluster.nodes()?.into_iter().map(|node| node.name));
     bed.cluster.kill_at_once(&all)?;
     bed.stop()
+}
+
+/// Creates the volumes on the first nodes, the `holders`. The other nodes rest meanwhile unless they vote, because each
+/// commit would cost this machine their work too.
+fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
+    cluster.wait_formed()?;
+    let holders = Vec::from_iter((1..=holders).map(|number| format!("n{number}")));
+    let nodes = cluster.status_of(PRIMARY)?.nodes;
+    let learners = nodes.iter().filter(|node| node["votes"] != true).map(|node| status::text(&node["name"]));
+    let resting = Vec::from_iter(learners.map(String::from).filter(|name| !holders.contains(name)));
+    cluster.kill_at_once(&resting)?;
+    let pair = |number: usize| [number, number + 1].map(|at| &*holders[at % holders.len()]).join(",");
+    cluster.create_many_on(0..volumes, 1 << 20, pair)?;
+    for node in &resting {
+        cluster.restart(node)?;
+        wait_for("the node to catch up", LIMIT, || {
+            ensure!(has_lease(&cluster.node(node)?.admin)?, "{node} has no lease");
+            Ok(())
+        })?;
+    }
+    cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)
 }
 
 /// Types a command on the leader, and looks at that node until the command has ended.
