@@ -271,7 +271,10 @@ pub fn volume(v: &VolumeView) -> String {
         wish.copies != v.replicas.len()
             || wish.nodes.iter().any(|node| v.replicas.iter().all(|it| it.node != *node))
     };
-    out.extend(v.wish.as_ref().filter(is_unmet).map(|wish| format!("  wanted: {}\n", wish.words())));
+    out.extend(v.wish.as_ref().filter(is_unmet).map(|wish| {
+        let why = if wish.copies == v.replicas.len() { "; a lost replica was rebuilt elsewhere" } else { "" };
+        format!("  wanted: {}{why}\n", wish.words())
+    }));
     out.extend(v.waits.as_ref().map(|waits| format!("  waits: {waits}\n")));
     out.extend(v.relocation.as_ref().map(|[from, to]| format!("  a replica moves from {from} to {to}\n")));
     if let Some(fill) = v.fill.as_ref().filter(|fill| !fill.is_finished) {

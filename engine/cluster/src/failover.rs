@@ -288,7 +288,8 @@ fn why_not_alive(state: &ClusterState, reports: &Reports, volume: &VolumeRecord,
     let health = said.and_then(|r| r.volumes.get(&volume.id)).map(|v| &v.health);
     match health {
         Some(Health::Unhealthy(why)) => format!(
-            "{name} is in sync but unhealthy ({why}) and no other member can take over; repair it, or force"
+            "{name} is in sync but unhealthy ({why}) and no other member can take over; repair its disk and \
+             restart {name}, or force"
         ),
         _ => format!(
             "{name} is in sync as run {} and does not answer; bring it back, or force another replica",

@@ -258,6 +258,8 @@ fn a_disk_that_dies_or_hangs_under_an_idle_volume_is_noticed() {
             must(fleet, &format!("volume create {name} --size 1MiB --replicas n1"))?;
             must(fleet, &format!("volume add-replica {name} --on n2 --pool {name}"))?;
         }
+        must(fleet, "volume create left --size 1MiB --replicas n1")?;
+        must(fleet, "volume add-replica left --on n2 --pool hung")?;
         let file = plain.path().join("plain");
         must(
             fleet,
@@ -277,8 +279,15 @@ fn a_disk_that_dies_or_hangs_under_an_idle_volume_is_noticed() {
         run_ok("fsfreeze", &[Path::new("-f"), hung.path()], SYNC_LIMIT)?;
         // The node probes its disks every 30 s, and gives a probe as long.
         let noticed = wait_for("the failures", SYNC_LIMIT + Duration::from_secs(70), || are_in_sync(false));
+        // The leftover on the disk that hangs holds up no other pool.
+        let beside = fs::create_dir(fleet.home("sound")).map_err(Into::into).and_then(|()| {
+            must(fleet, &format!("pool add sound --on n2 --dir {}", fleet.home("sound").display()))?;
+            must(fleet, "volume remove-replica left --on n2")?;
+            std::thread::sleep(Duration::from_secs(3));
+            must(fleet, "volume create beside --size 1MiB --replicas n2 --pool sound")
+        });
         run_ok("fsfreeze", &[Path::new("-u"), hung.path()], SYNC_LIMIT)?;
-        noticed?;
+        noticed.and(beside)?;
         ensure!(ask(fleet, "health --json")?.stdout.contains("replica_failed"));
         wait_for("the disk that has hung", SYNC_LIMIT, || fleet.status("n1")?.volume("hung")?.all_in_sync())
     });

@@ -267,7 +267,9 @@ impl Judge<'_> {
             pools.filter_map(|pool| Some(format!("{}: {}", pool.label(), pool.error.as_ref()?))).collect();
         if !broken.is_empty() {
             let text = format!("{name} cannot use {}", broken.join("; "));
-            self.add(K::PoolUnusable, name, text, "mend it, or forget it with `blkrepl pool remove`");
+            let advice = "mend it; or give up its replicas with `blkrepl volume remove-replica`, forget it with \
+                          `blkrepl pool remove`, and add the replicas in another pool";
+            self.add(K::PoolUnusable, name, text, advice);
         }
         let full: Vec<_> = node.storage.iter().filter_map(StorageView::fullness).collect();
         if !full.is_empty() {

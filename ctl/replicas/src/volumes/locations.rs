@@ -1,19 +1,20 @@
 //! Provides the storage of this node's replicas that a command has placed, and clears leftovers, as the cluster state
 //! says.
 //!
-//! One step runs at a time, and reads the state only once it has its turn. So a step never acts on an older state than
-//! the step before it, and the storage of a replica that was added again is never taken for a leftover.
+//! Steps that may touch the same storage take turns, and read the state only once they have their turn. So a step never
+//! acts on an older state than the step before it, and the storage of a replica that was added again is never taken for
+//! a leftover. Files of other names in directory pools have nothing in common, so a pool that hangs holds up no other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::events::EventKind;
-use blkrepl_cluster::pools::{Leftover, PoolOp};
+use blkrepl_cluster::pools::{Backing, Leftover, Location, PoolOp};
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
-use blkrepl_core::types::{ReplicaStatus, VolumeId};
+use blkrepl_core::types::{NodeId, ReplicaStatus, VolumeId};
 use blkrepl_disks::files::{FilesError, NewVolume};
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::{LocatedReplica, Provided};
@@ -37,11 +38,37 @@ pub(super) const LAST_COPY: &str = "no node serves its volume, so it may be the 
 /// The work on the locations of this node.
 #[derive(Default)]
 pub(super) struct LocationWork {
-    turn: Arc<tokio::sync::Mutex<()>>,
+    turns: Mutex<BTreeMap<Turn, Weak<tokio::sync::Mutex<()>>>>,
     /// The logical volumes that are being made for the first replicas of new volumes.
     firsts: Mutex<BTreeMap<VolumeId, Arc<Zeroing>>>,
     /// For each volume whose last step has failed: when to try again, and the present pause.
     retries: Mutex<BTreeMap<VolumeId, (Instant, Duration)>>,
+}
+
+/// What a step needs for itself. Turns are taken in this order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Turn {
+    /// The files with this stem.
+    Home(String),
+    /// All storage outside directory pools, where two volumes may name one disk.
+    Disks,
+}
+
+impl Turn {
+    /// Those for a node's replica of a volume, and for its leftover.
+    fn all(state: &ClusterState, volume: VolumeId, node: NodeId) -> BTreeSet<Self> {
+        let placement = state.pools.placed.get(&volume);
+        let placed = placement.and_then(|it| Some((&it.home, Some(it.locations.get(&node)?))));
+        let left = state.pools.leftover(volume, node).map(|left| (&left.home, left.location.as_ref()));
+        let mut all = BTreeSet::new();
+        for (home, location) in placed.into_iter().chain(left) {
+            all.insert(Self::Home(home.clone()));
+            if !matches!(location, Some(Location::Pool { backing: Backing::Dir(_), .. })) {
+                all.insert(Self::Disks);
+            }
+        }
+        all
+    }
 }
 
 #[derive(Default)]
@@ -51,6 +78,17 @@ struct Zeroing {
 }
 
 impl LocationWork {
+    async fn take(&self, turn: &Turn) -> tokio::sync::OwnedMutexGuard<()> {
+        let mutex = {
+            let mut turns = lock(&self.turns);
+            turns.retain(|_, mutex| mutex.strong_count() > 0);
+            let mutex = turns.get(turn).and_then(Weak::upgrade).unwrap_or_default();
+            turns.insert(turn.clone(), Arc::downgrade(&mutex));
+            mutex
+        };
+        mutex.lock_owned().await
+    }
+
     /// Notes a failure, and returns true if it is the first in a row.
     fn failed(&self, volume: VolumeId) -> bool {
         let mut retries = lock(&self.retries);
@@ -86,13 +124,26 @@ impl Volumes {
     /// Runs a step in its turn, on a thread that may block.
     async fn in_turn<T: Send + 'static>(
         self: &Arc<Self>,
+        volume: VolumeId,
         step: impl FnOnce(&Self, &ClusterState) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, FilesError> {
-        let turn = Arc::clone(&self.location_work.turn).lock_owned().await;
+        let node = self.cluster.config.id;
+        let mut state = self.cluster.state();
+        let turns = loop {
+            let needed = Turn::all(&state, volume, node);
+            let mut turns = Vec::new();
+            for turn in &needed {
+                turns.push(self.location_work.take(turn).await);
+            }
+            state = self.cluster.state();
+            if Turn::all(&state, volume, node).is_subset(&needed) {
+                break turns;
+            }
+        };
         let this = Arc::clone(self);
         let done = task::spawn_blocking(move || {
-            let _turn = turn;
-            step(&this, &this.cluster.state())
+            let _turns = turns;
+            step(&this, &state)
         });
         let done =
             done.await.unwrap_or_else(|_| Err(FilesError::Unfit("its pool panicked; see the log".into())));
@@ -112,7 +163,7 @@ impl Volumes {
             return Ok(Provided::Nothing);
         }
         let provided =
-            self.in_turn(move |this, state| match (this.located(state, id), state.volumes.get(&id)) {
+            self.in_turn(id, move |this, state| match (this.located(state, id), state.volumes.get(&id)) {
                 (Some(replica), Some(v)) => {
                     replica.provide(&this.cluster.config, v.geometry.size(), overwrite)
                 }
@@ -136,7 +187,7 @@ impl Volumes {
     ) -> Result<T, FilesError> {
         let id = new.id;
         let size = new.geometry.size();
-        self.in_turn(move |this, state| {
+        self.in_turn(id, move |this, state| {
             let replica = if state.volumes.contains_key(&id) { None } else { this.located(state, id) };
             let replica = replica.ok_or_else(|| FilesError::Unfit("this creation was given up".into()))?;
             let provided = replica.provide(&this.cluster.config, size, false)?;
@@ -187,7 +238,7 @@ impl Volumes {
         if self.cluster.state().pools.leftover(volume, self.cluster.config.id).is_none() {
             return Ok(None);
         }
-        let cleared = self.in_turn(move |this, state| {
+        let cleared = self.in_turn(volume, move |this, state| {
             let left = state.pools.leftover(volume, this.cluster.config.id).cloned();
             let Some(Leftover { node, volume, home, location }) = left else { return Ok(None) };
             match location {
@@ -280,7 +331,7 @@ impl Volumes {
         }
         if !leftovers.is_empty() {
             // A step that has begun before the leftover ended would take the new replica's files for the old ones.
-            drop(self.location_work.turn.lock().await);
+            drop(self.location_work.take(&Turn::Home(home.into())).await);
         }
     }
 

@@ -321,7 +321,8 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
     if state.pools.leftover(v.id, node).is_some() {
         let node = state.node_label(node);
         return Err(Refused::Busy(format!(
-            "{node} still has to remove its last replica of {}, and does so while the volume is served; try again",
+            "{node} still has to remove its last replica of {}, and does so while the volume is served; try \
+             again. If that replica's pool is dead, first forget it with `blkrepl pool remove`",
             v.name
         )));
     }
