@@ -130,7 +130,11 @@ fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
 pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
-    if !state.does_full_part(id) {
+    let jobs = Vec::from_iter(state.jobs.running().filter(|job| job.order.task.node() == Some(id)));
+    let cancelled = String::from_iter(
+        jobs.iter().map(|job| format!(". Job {}, `{}`, is cancelled", job.id, job.order.command)),
+    );
+    if !state.does_full_part(id) || !jobs.is_empty() {
         runner.cluster.submit(ClusterOp::SetDuty { node: id, duty: None }).await?;
         runner
             .events
@@ -138,7 +142,9 @@ pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refu
     }
     runner.cluster.check_current().await?;
     if state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness) {
-        return Ok(Done::of_cluster(format!("{name} is not drained; as a witness, it serves no volumes")));
+        return Ok(Done::of_cluster(format!(
+            "{name} is not drained; as a witness, it serves no volumes{cancelled}"
+        )));
     }
-    Ok(Done::of_cluster(format!("{name} may serve volumes again; `blkrepl move` gives it one")))
+    Ok(Done::of_cluster(format!("{name} may serve volumes again; `blkrepl move` gives it one{cancelled}")))
 }

@@ -94,7 +94,18 @@ impl Round<'_> {
         let node = removal.node;
         let here = Vec::from_iter(state.volumes.values().filter(|volume| volume.replica(node).is_some()));
         let left = here.len() + 1;
-        let mut checked = state.check_presence(removal, self.facts.answering.contains(&node));
+        let answers = self.facts.answering.contains(&node);
+        // A node that has come back may be silent again for a reboot, which must not remove it.
+        let is_back = Refusal::invalid(format!(
+            "{} has answered, so it is not lost; repeat the command, and leave --lost out unless it is lost again",
+            state.node_label(node)
+        ));
+        let was_back =
+            state.jobs.get(job).is_some_and(|job| job.progress.obstacle.as_ref() == Some(&is_back));
+        let mut checked = state.check_presence(removal, answers || was_back);
+        if removal.is_lost {
+            checked = checked.map_err(|_| is_back);
+        }
         if removal.heir.is_none() {
             // A node that has to stay for one volume loses none of its replicas.
             checked = checked.and_then(|()| state.check_all_removable(node));

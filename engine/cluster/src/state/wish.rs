@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::jobs::Removal;
 use super::pools::{Location, Rebuild};
-use super::{ClusterState, VolumeRecord};
+use super::{ClusterState, NodeKind, VolumeRecord};
 use crate::refused::Refused;
 
 /// The wish of a volume. Commands of operators change it, and the cluster's own repairs do not.
@@ -34,6 +34,9 @@ pub struct Wish {
     /// cluster may have chosen its `nodes`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_inferred: bool,
+    /// Nobody has named its `nodes`. They were all data nodes when the volume was created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default: bool,
 }
 
 impl Wish {
@@ -89,7 +92,14 @@ impl ClusterState {
             removal.heir.is_some()
                 || !wish.nodes.contains(&removal.node)
                 || self.pools.rebuilds.contains_key(&volume.id)
+                || wish.is_default && self.staying_data_nodes(removal.node) >= wish.copies
         })
+    }
+
+    /// The number of data nodes that may have replicas when this one is gone.
+    fn staying_data_nodes(&self, leaving: NodeId) -> usize {
+        let data = self.nodes.values().filter(|node| node.kind == NodeKind::Data && node.id != leaving);
+        data.filter(|node| self.check_open(node.id, None).is_ok()).count()
     }
 
     /// The pool in which a replica lies.

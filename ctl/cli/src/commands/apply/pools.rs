@@ -125,12 +125,23 @@ fn check_copies(draft: &mut Draft<'_>, pool: &String, left: &[u64]) {
         !draft.present.setup.volumes.contains_key(*name)
             && volume.pool.as_ref().map_or(is_only, |own| own == pool)
     });
-    let needs = new.filter_map(|(_, volume)| Some(volume.size.saturating_mul(volume.copies?.into())));
-    let [needed, left] =
-        [needs.fold(0, u64::saturating_add), left.iter().copied().fold(0, u64::saturating_add)];
-    if needed > left {
-        let [needed, left] = [needed, left].map(bytes);
-        let why = format!("the copies of its new volumes add up to {needed}, and its limit leaves {left}");
+    let mut volumes =
+        Vec::from_iter(new.filter_map(|(_, volume)| Some((volume.size, u64::from(volume.copies?)))));
+    volumes.sort_unstable_by(|a, b| b.cmp(a));
+    let sum = |numbers: &mut dyn Iterator<Item = u64>| numbers.fold(0, u64::saturating_add);
+    let needed = sum(&mut volumes.iter().map(|(size, copies)| size.saturating_mul(*copies)));
+    let room = sum(&mut left.iter().copied());
+    // The copies that have at least a volume's size need as many gaps of that size.
+    let mut count = 0;
+    let lacks_gaps = volumes.iter().any(|(size, copies)| {
+        count += copies;
+        count > sum(&mut left.iter().map(|bytes| bytes / (*size).max(1)))
+    });
+    if needed > room || lacks_gaps {
+        let [needed, room] = [needed, room].map(bytes);
+        let pieces = if lacks_gaps { ", in pieces that are too small" } else { "" };
+        let why =
+            format!("the copies of its new volumes add up to {needed}, and its limit leaves {room}{pieces}");
         draft.places.wrong(&["pool", pool], why);
     }
 }
@@ -172,6 +183,13 @@ pub(super) fn place(
         if !place.starts_with('/') && !has(draft, node, place) {
             let key = if volume.storage.contains_key(node) { "storage" } else { "pool" };
             draft.places.wrong(&["volume", name, key], format!("the file gives {node} no pool {place}"));
+        }
+        let nodes = draft.present.status.nodes.iter().filter(|it| it.name == node);
+        if nodes.flat_map(|it| &it.storage).any(|it| it.emptied && it.pool.as_ref() == Some(place)) {
+            let why = format!(
+                "pool {place} of {node} was emptied; name another pool, or repeat its `blkrepl pool add`"
+            );
+            draft.places.wrong(&["volume", name], why);
         }
         return Some(place.clone());
     }

@@ -415,10 +415,12 @@ fn the_pool_of_a_file_binds_repairs_and_a_move_into_one_zone_is_foretold() {
         present.status.nodes[node].storage = vec![serde_json::from_value(storage).unwrap()];
     }
     assert!(refusal(&present, &file("copies = 2"), false).contains("pool p was emptied"));
+    assert!(refusal(&present, &file("replicas = ['n1', 'n4']"), false).contains("pool p of n4 was emptied"));
     let limited = |size| format!("{pools}overbook = '100%'\n[volume.w]\nsize = '{size}MiB'\ncopies = 3");
     assert_eq!(steps(&present, &limited(3), false), "pool_set p, volume_create w");
     assert!(refusal(&present, &limited(4), false).contains("add up to 12 MiB, and its limit leaves 10 MiB"));
 
+    present.status.nodes.iter_mut().for_each(|node| node.storage.clear());
     present.setup.zones =
         [("n1", "a"), ("n2", "b"), ("n4", "a")].map(|(node, zone)| (node.into(), zone.into())).into();
     let text = plan(&present, "zones = { n2 = 'a', n4 = 'b' }", false).unwrap().report.text();

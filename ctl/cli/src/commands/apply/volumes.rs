@@ -88,6 +88,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         if fit < usize::from(copies) {
             draft.places.wrong(&["volume", name, "copies"], format!("only {fit} nodes can take a copy"));
         }
+        volume.pool.iter().for_each(|pool| pools::check_not_emptied(draft, name, pool));
         replicas.clear();
     }
     replicas.iter().for_each(|node| check_takes(draft, name, node));

@@ -9,7 +9,7 @@ use crate::run::Invocation;
 /// Remove a node and its replicas from the cluster.
 ///
 /// A volume for which you have named the node loses a copy, unless it has --restore-after, or `node empty` has first
-/// moved its replica. The cluster gives the other volumes a new copy.
+/// moved its replica. The cluster gives the other volumes a new copy, if enough data nodes stay.
 ///
 /// The last good copy of a volume, the last node and the asked node are never removed. The work goes on as a job if
 /// the command is lost; see `blkrepl job list`. Ctrl-C cancels it.

@@ -109,6 +109,7 @@ fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
             .copied()
             .filter(|node| wanted.copies.is_none() || has_disk(node))
             .collect(),
+        is_default: wanted.copies.is_none() && wanted.replicas.is_empty() && wanted.disks.is_empty(),
         ..Wish::default()
     }
 }

@@ -530,3 +530,29 @@ fn a_copy_that_an_operator_has_moved_to_another_pool_is_rebuilt_in_that_pool() {
     b.run(60);
     assert_eq!(b.members(), [1, 4]);
 }
+
+#[test]
+fn a_volume_that_lay_on_all_data_nodes_keeps_its_copies_if_enough_nodes_stay() {
+    for (zones, members) in [("aaa", vec![1, 2]), ("aa", vec![1])] {
+        let mut b = Bench::new(zones, [(8, vec![0, 1])]);
+        let wish = Wish { copies: 2, nodes: [node(0), node(1)].into(), is_default: true, ..Wish::default() };
+        b.c.must(ClusterOp::Placement(PlacementOp::Wish(V, wish)));
+        b.carry_out(Task::Remove(Removal {
+            node: node(0),
+            is_lost: false,
+            discards_differing: false,
+            heir: None,
+        }));
+        assert_eq!((b.c.state.wish(b.volume()).copies, b.members()), (members.len(), members));
+    }
+}
+
+#[test]
+fn a_lost_node_that_has_come_back_is_not_removed_when_it_reboots() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    b.begin(Task::Remove(Removal { node: node(1), is_lost: true, discards_differing: false, heir: None }));
+    b.run(30);
+    b.ill.insert(node(1), Condition::Away);
+    b.run(300);
+    assert!(b.volume().replica(node(1)).is_some());
+}
