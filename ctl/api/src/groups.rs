@@ -61,7 +61,8 @@ impl<'a> Groups<'a> {
     /// The command that makes a new plan for the service of the volume `name`, or else for these `volumes`.
     pub(crate) fn plan_command(&self, name: &str, volumes: &[&str]) -> String {
         let user = self.service_of(name);
-        let subject = user.map_or(name, |user| &user.name);
+        // All volumes of a group get the same advice.
+        let subject = user.map_or(volumes.first().copied().unwrap_or(name), |user| &user.name);
         // A plan keeps its name when its volume is renamed.
         let mut plan = subject.to_owned();
         while self.plans.contains_key(&*plan) {

@@ -161,17 +161,12 @@ impl<'m> History<'m> {
         self.heads_where(|head| !head.is_closed && self.others(head).iter().any(|other| !other.is_closed))
     }
 
-    /// The record of a restore of this image, whose fill has this `source`. If the volume `was_lost`, the later backups
-    /// of the branch are all that is left of its data. The volume then begins a branch, so that the newest one stays.
-    pub fn restore(&self, image: &Image, source: PointId, was_lost: bool) -> Restored {
+    /// The record of a restore of this image, whose fill has this `source`. Unless the image is a head, the volume
+    /// begins a branch, so that the newest backup stays: the operator may have gone back too far.
+    pub fn restore(&self, image: &Image, source: PointId) -> Restored {
         let head = self.head(image).unwrap_or(image);
         let heads = self.others(image).into_iter().chain([head]).map(|head| head.id).collect();
-        Restored {
-            source,
-            branch: head.branch().into(),
-            number: if was_lost { image } else { head }.number,
-            heads,
-        }
+        Restored { source, branch: head.branch().into(), number: image.number, heads }
     }
 
     /// The backups that a volume on this course goes on from.

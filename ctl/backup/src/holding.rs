@@ -108,6 +108,7 @@ impl<'m> Survey<'m> {
             whole: self.newest_whole(other.branch()).map(|it| it.file.clone()),
             is_foreign: !evidence.is_of(other)
                 && other.site().is_some_and(|site| site != evidence.record.site),
+            more: course.rivals.len().saturating_sub(1),
         };
         let mount = self.around.mount.as_ref();
         Holding {

@@ -52,7 +52,7 @@ impl Terms {
             (None, Owner::Plan(_)) => image.every_s.is_some(),
             (None, Owner::Timer(every_s)) => image.every_s == Some(*every_s) && !self.has_plan,
             (None, Owner::Hand) => image.every_s.is_none() && !self.has_plan,
-            (None, Owner::Run(_)) => false,
+            (None, Owner::Run(_) | Owner::Script(_)) => false,
         }
     }
 
@@ -157,24 +157,11 @@ impl Pruning {
             Rule { owner: terms.owner.clone(), volume_ids, keep: terms.keep.clone(), since: now, next: None };
         let mut kept = pool.kept(terms.keep.as_ref(), now);
         let mut pruning = Self::default();
-        let rules = &listing.manifest.rules;
-        // The plan has got more volumes since.
-        let is_earlier = |other: &&Rule| {
-            matches!(rule.owner, Owner::Plan(_))
-                && other.owner == rule.owner
-                && other.volume_ids.iter().all(|id| rule.volume_ids.contains(id))
-        };
-        let recorded =
-            rules.iter().find(|other| other.is_for(&rule)).or_else(|| rules.iter().rfind(is_earlier));
-        // Two scripts with different rules take turns. Each is then a change to the other, so each gives notice.
-        let keeps_more = |next: &&NextRule| !pool.kept(Some(&next.keep), now).is_subset(&kept);
-        let rival = recorded.filter(|it| terms.owner == Owner::Hand && it.keep == terms.keep);
-        let rival = rival.and_then(|it| it.next.as_ref()).filter(keeps_more).map(|next| next.keep.clone());
+        let recorded = listing.manifest.rules.iter().rfind(|other| other.is_for(&rule));
         // An older format records no rule, so a script that goes on after an upgrade has changed none.
         let is_of_older_format =
             terms.owner == Owner::Hand && pool.all.iter().all(|it| it.0[0].owner.is_none());
         let former = match recorded {
-            Some(_) if rival.is_some() => &rival,
             Some(recorded) => &recorded.keep,
             None if is_of_older_format || !listing.has_owners => &terms.keep,
             None => &None,
@@ -256,6 +243,45 @@ impl Manifest {
     /// Whether this owner prunes the backups of a volume.
     pub fn has_rule(&self, owner: &Owner, volume_id: &String) -> bool {
         self.rules.iter().any(|rule| rule.owner == *owner && rule.volume_ids.contains(volume_id))
+    }
+
+    /// The owner of a backup by hand with this rule. The ids of its volumes are sorted.
+    pub fn owner_by_hand(&self, keep: &Retention, volume_ids: &[String]) -> Owner {
+        let script = Owner::Script(keep.clone());
+        if self.rules.iter().any(|rule| rule.owner == script && rule.volume_ids == volume_ids) {
+            script
+        } else {
+            Owner::Hand
+        }
+    }
+
+    /// Whether the rule `keep` is in force by hand, and another one has been used since.
+    pub fn has_second_script(&self, keep: &Retention, volume_ids: &[String]) -> bool {
+        self.rules.iter().any(|rule| {
+            (&rule.owner, rule.keep.as_ref()) == (&Owner::Hand, Some(keep))
+                && rule.volume_ids == volume_ids
+                && rule.next.is_some()
+        })
+    }
+
+    /// The former rule is back, so the changed one is another script's, such as a weekly one beside a daily one. That
+    /// script becomes an owner, and gets the backups that were made since its rule was announced.
+    pub fn part_scripts(&mut self, volume_ids: &[String]) {
+        let own =
+            self.rules.iter_mut().find(|rule| rule.owner == Owner::Hand && rule.volume_ids == volume_ids);
+        let Some(NextRule { keep, since, .. }) = own.and_then(|rule| rule.next.take()) else { return };
+        let owner = Owner::Script(keep.clone());
+        let is_of = |image: &Image| {
+            image.kept && image.owner == Some(Owner::Hand) && volume_ids.contains(&image.volume_id)
+        };
+        // The primary's clock dates a backup, and may be behind.
+        let newest = self.images.iter().rfind(|image| is_of(image)).map(|image| image.id);
+        for image in &mut self.images {
+            if is_of(image) && (image.time >= since || Some(image.id) == newest) {
+                image.owner = Some(owner.clone());
+            }
+        }
+        self.rules.push(Rule { owner, volume_ids: volume_ids.into(), keep: Some(keep), since, next: None });
     }
 
     /// Whether this owner has a backup.

@@ -78,6 +78,8 @@ pub enum Owner {
     Timer(u64),
     /// `blkrepl backup` without an interval.
     Hand,
+    /// The same with this `--keep`, which has taken turns with another one.
+    Script(Retention),
     /// `blkrepl backup run` for this plan, or nobody that is known. No rule removes such a backup.
     Run(String),
 }
@@ -139,14 +141,22 @@ impl std::fmt::Display for Owner {
             Self::Plan(name) => write!(f, "plan {name}"),
             Self::Timer(every_s) => write!(f, "timer {}", exact_span(*every_s)),
             Self::Hand => f.write_str("by hand"),
+            Self::Script(keep) => write!(f, "script {keep}"),
             Self::Run(_) => f.write_str("none"),
         }
     }
 }
 
 impl Rule {
+    /// Whether one rule takes the other's place. A plan has one rule, whichever volumes it gets or loses.
     pub(crate) fn is_for(&self, other: &Self) -> bool {
-        self.owner == other.owner && self.volume_ids == other.volume_ids
+        let shares = || self.volume_ids.iter().any(|id| other.volume_ids.contains(id));
+        self.owner == other.owner
+            && if matches!(self.owner, Owner::Plan(_)) {
+                shares()
+            } else {
+                self.volume_ids == other.volume_ids
+            }
     }
 }
 

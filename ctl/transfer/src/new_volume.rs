@@ -2,6 +2,7 @@
 //! volume admits no other client, `health` shows what a killed command has left, and a repeated command knows by the
 //! source that it may go on.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -103,6 +104,29 @@ impl<'a> NewVolume<'a> {
     pub fn try_out(&self) -> Result<()> {
         if self.found.is_none() && self.request.fill.is_some() {
             create_volume(self.admin, &request::VolumeCreate { dry_run: true, ..self.request.clone() })?;
+        }
+        Ok(())
+    }
+
+    /// Fails if new volumes that go to the same places do not fit there together.
+    pub fn try_out_together(all: &[&Self]) -> Result<()> {
+        let fixed = all
+            .iter()
+            .filter(|it| it.found.is_none() && it.request.fill.is_some() && it.request.copies.is_none());
+        let mut groups = BTreeMap::<_, Vec<&Self>>::new();
+        fixed.for_each(|it| groups.entry((&it.request.replicas, &it.request.pool)).or_default().push(it));
+        for group in groups.values().filter(|group| group.len() > 1) {
+            let bytes = group.iter().filter_map(|it| it.request.fill_bytes).reduce(u64::saturating_add);
+            let size = group.iter().map(|it| it.request.size).fold(0, u64::saturating_add);
+            let request =
+                request::VolumeCreate { dry_run: true, size, fill_bytes: bytes, ..group[0].request.clone() };
+            let Err(error) = create_volume(group[0].admin, &request) else { continue };
+            if error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::NoRoom) {
+                let names = Vec::from_iter(group.iter().map(|it| &*it.request.volume)).join(",");
+                return Err(retold(&error, |why| {
+                    format!("{names} do not fit together; counted as one, {why}")
+                }));
+            }
         }
         Ok(())
     }

@@ -115,16 +115,20 @@ fn backup_command(name: &str, target: &TargetStatus) -> String {
 
 fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Option<Found> {
     let name = &volume.name;
-    let OpenFork { own, other, whole, is_foreign } = target.holding.fork.as_deref()?;
+    let OpenFork { own, other, whole, is_foreign, more } = target.holding.fork.as_deref()?;
     if mirror_of(status, name).is_some_and(is_standby) {
         return None;
     }
     let place = quoted(&target.place);
-    let text = format!(
+    let mut text = format!(
         "volume {name} does not go on from the backup {other} in {}: a machine or the directory has gone back in time, \
          or another site backs up there",
         target.place
     );
+    if *more > 0 {
+        text +=
+            &format!(". It has {} branches in all, so compare them first in `blkrepl backup list`", more + 2);
+    }
     let own = own.as_ref().or(mutated(Mutation::B3).then_some(other));
     let advice = match own {
         Some(own) => format!("if this volume is right, `blkrepl backup choose {place} {own}`"),

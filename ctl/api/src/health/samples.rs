@@ -210,6 +210,7 @@ fn backups(kind: K) -> crate::backups::BackupStatus {
         other: "v00@a.qcow2".into(),
         whole: Some("v00@a.qcow2".into()),
         is_foreign: false,
+        more: 0,
     };
     holding.fork = (kind == K::BackupsForked).then(|| fork.into());
     let removal = Removal { plan: None, former: "7x1d".into(), keep: "1x1d".into(), count: 6, time: 86_400 };

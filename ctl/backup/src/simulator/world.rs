@@ -390,15 +390,12 @@ impl World {
     /// Restores a backup in place. A restore that finds the target `is_busy` leaves the manifest alone.
     pub(super) fn restore(&mut self, at: usize, image: &Image, is_busy: bool) {
         self.tell(format_args!("machine {at} restores {}", image.file));
-        let was_lost = image.id.0.is_multiple_of(3);
         let history = History::of(&self.target.manifest);
-        let restored = history.restore(image, image.id, was_lost);
+        let restored = history.restore(image, image.id);
         let machine = &mut self.machines[at];
-        // The operator has seen the later backups of that branch, and passes them over on purpose.
         self.overwritten
             .insert(self.parents.len(), std::mem::replace(&mut machine.content, self.parents.len()));
-        let head = if was_lost { None } else { history.head(image) };
-        self.parents.push(head.unwrap_or(image).id.0 as usize);
+        self.parents.push(image.id.0 as usize);
         machine.ancestry.note(self.target.manifest.id.clone(), machine.lineage, Deed::Restored(restored));
         if !is_busy {
             self.change(|manifest| manifest.choose_branches(std::slice::from_ref(&image.file)));

@@ -212,17 +212,3 @@ fn a_plan_takes_over_no_backup_that_a_timer_of_an_earlier_release_has_made_besid
     prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now).unwrap();
     assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.every_s)), [Some(DAY), Some(HOUR)]);
 }
-
-#[test]
-fn two_scripts_with_different_rules_remove_nothing_that_the_other_keeps() {
-    let Some((_top, mut rig)) = Rig::new("backup_two_scripts", 1 << 20) else { return };
-    for keep in ["2x1h", "2x1h", "12x1mo", "2x1h", "2x1h", "12x1mo", "2x1h"] {
-        let keep = keep.parse().ok();
-        let terms = Terms { owner: Owner::Hand, keep, consent: None, every_s: None, has_plan: false };
-        let prune = |rig: &Rig| prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now).unwrap();
-        prune(&rig);
-        rig.back_up_only();
-        prune(&rig);
-        assert_eq!(rig.listed()[0].time, 20_000 * DAY + HOUR, "the first of the month is gone");
-    }
-}

@@ -74,7 +74,7 @@ pub struct Restored {
     pub source: PointId,
     /// The branch of the restored backup.
     pub branch: String,
-    /// The number of the newest image of that branch at that time.
+    /// The number of the restored image.
     pub number: u64,
     /// The newest backup of each branch of the volume at that time. That of the restored branch is the last.
     pub heads: Vec<PointId>,

@@ -115,6 +115,9 @@ pub struct OpenFork {
     /// The other branch is of another cluster's volume, which has only the same name.
     #[serde(default)]
     pub is_foreign: bool,
+    /// The number of further open branches.
+    #[serde(default)]
+    pub more: usize,
 }
 
 /// What a changed rule removes when its grace ends.

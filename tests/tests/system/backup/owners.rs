@@ -208,3 +208,41 @@ fn a_volume_that_is_missing_from_its_group_comes_back_with_its_protection() {
         findings(cluster, &[]).map(drop)
     });
 }
+
+#[test]
+fn two_scripts_keep_their_own_backups_and_a_restore_keeps_the_newest() {
+    with_backups("backup_two_scripts", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        for keep in ["1x1s", "9x1w", "1x1s", "1x1s", "9x1w", "1x1s"] {
+            must(&format!("backup vol0 --to DIR --keep {keep}"))?;
+        }
+        ensure!((owned(dir, "script 9x1w")?, owned(dir, "by hand")?) == (2, 1), "{:?}", listed(dir)?);
+
+        let all = listed(dir)?;
+        must(&format!("restore --from DIR --at {} --in-place", file_of(&all[0])))?;
+        must("backup vol0 --to DIR --keep 1x1s")?;
+        ensure!(listed(dir)?.iter().any(|it| it["id"] == all[2]["id"]), "{:?}", listed(dir)?);
+        findings(cluster, &[]).map(drop)
+    });
+}
+
+#[test]
+fn the_undoing_of_a_restore_makes_a_backup_due() {
+    with_backups("backup_undone", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let has =
+            |count| wait_until("a backup", SYNC_LIMIT, || listed(dir).is_ok_and(|all| all.len() == count));
+        must("backup plan vol0 --to DIR --every 366d")?;
+        has(1)?;
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.touch(cluster)?;
+        let restored = must("restore --from vol0 --in-place")?;
+        has(2)?;
+        must(&format!("snapshot rollback vol0@{} --yes", text(&restored["volumes"][0]["before"])))?;
+        has(3)?;
+        must("restore --from vol0 --as copy")?;
+        check_volume(cluster, "copy", &model.content)
+    });
+}

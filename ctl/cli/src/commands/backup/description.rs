@@ -48,7 +48,7 @@ pub(super) fn read(directory: &Directory, backup: Backup<'_>) -> Setup {
     read.inspect_err(told).map(|(setup, _)| setup).unwrap_or_default()
 }
 
-/// True if the backup is known to bring back a former service, or the content that a restore in place has replaced.
+/// True if the backup is known to bring back a former service, or content that a restore or its undoing has replaced.
 pub(super) fn is_outdated(
     invocation: &Invocation,
     views: &[&VolumeView],
@@ -57,7 +57,7 @@ pub(super) fn is_outdated(
 ) -> bool {
     let is_replaced = |image: &Image| {
         let view = views.iter().find(|view| view.id == image.volume_id);
-        view.and_then(|view| last_restore(view)).is_some_and(|last| image.restore.as_ref() != Some(last))
+        view.is_some_and(|view| image.restore.as_ref() != last_restore(view))
     };
     if backup.0.iter().any(is_replaced) {
         return true;

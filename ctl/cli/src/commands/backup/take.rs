@@ -217,6 +217,7 @@ impl TakeArgs {
             .and_then(|()| Directory::for_writing(to, Format::at(status.feature_level), interrupt))
             .map_err(failed)?;
         directory.set_reserve(record.reserve(&directory));
+        self.choose_script(&mut job, &mut directory).map_err(failed)?;
         // A script with --keep prunes here, and this backup is not the script's.
         if job.terms.is_none()
             && job.volumes.iter().any(|it| directory.manifest().has_rule(&Owner::Hand, &it.id))
@@ -248,6 +249,22 @@ impl TakeArgs {
         pruned.map(|()| {
             self.every.is_some() && recent.is_none() && record::is_check_due(&directory, CHECK_INTERVAL_S)
         })
+    }
+
+    /// Keeps two scripts with different rules apart. With `--yes`, the operator means to have only this rule.
+    fn choose_script(&self, job: &mut Job<'_>, directory: &mut Directory) -> Result<()> {
+        let Some(terms) = job.terms.as_mut().filter(|terms| terms.owner == Owner::Hand) else {
+            return Ok(());
+        };
+        let Some(keep) = &terms.keep else { return Ok(()) };
+        let mut ids = Vec::from_iter(job.volumes.iter().map(|volume| volume.id.clone()));
+        ids.sort();
+        if !self.yes && directory.manifest().has_second_script(keep, &ids) {
+            directory.change(|manifest| manifest.part_scripts(&ids))?;
+        }
+        terms.owner = directory.manifest().owner_by_hand(keep, &ids);
+        job.owner = terms.owner.clone();
+        Ok(())
     }
 
     /// A line for the first run of a timer whose interval has changed. Its rule leaves the earlier backups alone.

@@ -211,7 +211,12 @@ impl DirectoryView {
         let strangers = directory
             .strangers()
             .into_iter()
-            .map(|file| format!("{file} is not in the manifest, and is left alone"));
+            .map(|file| {
+                format!(
+                    "{file} is not in the manifest, and is left alone. To restore a backup that you have put back, \
+                     copy its files and those of its bases to an empty directory"
+                )
+            });
         let backups = all.iter().map(|backup| BackupView {
             id: backup.id(),
             time: backup.time(),

@@ -248,8 +248,13 @@ async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> 
         Some(unsent) => format!(", and had not sent {} by then", bytes(unsent)),
         None => "; how much it had not sent is not known".to_owned(),
     };
+    let state = ops.state();
+    let far = state.mirrors.get(name).and_then(|mirror| mirror.roster.far.as_ref());
+    let has_backups = far.is_some_and(|far| far.volumes.iter().any(|volume| volume.guards.has_backups));
+    let backups =
+        if has_backups { " A backup of the far site may have them; see `blkrepl backup list`." } else { "" };
     Ok(format!(
-        "This site becomes the source of mirror {name}, with {data}. All later writes are missing here.{} \
+        "This site becomes the source of mirror {name}, with {data}. All later writes are missing here.{backups}{} \
          {contact}{unsent}",
         view.warning() + &unfinished_change(&view) + &view.service_warnings()
     ))

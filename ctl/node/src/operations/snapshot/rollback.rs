@@ -9,7 +9,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::{ClusterOp, User};
+use blkrepl_cluster::{ClusterOp, User, VolumeRecord};
 use blkrepl_membership::cluster::calls::payload::SnapshotStep;
 use blkrepl_membership::events::NewEvent;
 
@@ -73,8 +73,11 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
             "Other volumes may have begun their rollback: repeat the command before you use any of them";
         return Err(refusal.reworded(|why| if volumes.len() > 1 { format!("{why}. {advice}") } else { why }));
     }
-    // The rollback keeps clients out from now on, and ends in a whole state.
-    for volume in volumes.iter().filter(|volume| volume.before_restore().is_some()) {
+    // The rollback keeps clients out from now on, and ends in a whole state. If it undoes a finished restore, the end
+    // of the fill makes a backup due, because the newest one holds what the operator has rejected.
+    let undoes =
+        |volume: &VolumeRecord| volume.fill.iter().any(|fill| fill.before.as_ref() == Some(&target.name));
+    for volume in volumes.iter().filter(|volume| volume.before_restore().is_some() || undoes(volume)) {
         let unfinished = volume.unfinished().map(|fill| fill.source);
         ops.cluster.submit(ClusterOp::SetFill { volume: volume.id, unfinished, fill: None }).await?;
     }

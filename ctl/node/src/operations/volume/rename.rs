@@ -37,7 +37,18 @@ pub(crate) async fn rename(ops: &Arc<Operations>, volume: &str, to: &str) -> Res
     let from = volume.to_owned();
     let to_name = to.to_owned();
     ops.cluster.submit(ClusterOp::RenameVolume { volume: record.id, from, to: to_name }).await?;
-    let text = told(record.file_stem(), volume, to);
+    let mut text = told(record.file_stem(), volume, to);
+    let now = ops.state();
+    for (name, plan) in now.plans.by_name.iter() {
+        let next = now.volumes.get(&record.id).and_then(|renamed| now.planned_place(plan, renamed));
+        if let Some((before, next)) =
+            state.planned_place(plan, record).zip(next).filter(|(before, next)| before != next)
+        {
+            text += &format!(
+                ". Plan {name} goes on in {next}; its backups in {before} stay until you delete them"
+            );
+        }
+    }
     ops.events.record(Some(to), NewEvent::new(EventKind::Renamed, text.clone()));
     Ok(done(&ops.cluster, record.id, text))
 }

@@ -15,16 +15,16 @@ use super::{Part, Restore};
 impl Restore<'_> {
     /// Records what the unfinished volume of a part will go on from. A volume that comes back in place of a lost one
     /// is also expected to get that one's backups and mirror.
-    pub(super) fn note_descent(&self, part: &Part<'_>, was_lost: bool) -> Result<()> {
+    pub(super) fn note_descent(&self, part: &Part<'_>) -> Result<()> {
         let status = patiently(self.interrupt, || self.invocation.partial_status(&[&part.name]))?;
         let Some(volume) = status.volume(&part.name) else { return Ok(()) };
         if status.feature_level < Level::BRANCHES.into() {
             return Ok(());
         }
         let history = History::of(self.directory.manifest());
-        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0, was_lost));
+        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0));
         let mut had = Guards::new();
-        if self.args.names.is_none() && volume.id != part.image.volume_id {
+        if part.name == part.image.volume && volume.id != part.image.volume_id {
             let setup = description::read(self.directory, self.backup);
             let planned = setup.plans.first_key_value().map(|(name, plan)| Had {
                 words: format!("the backup plan {name}"),
@@ -38,6 +38,19 @@ impl Restore<'_> {
             had.extend(
                 setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}").into())),
             );
+            // Without --as, the command itself brings the schedule back.
+            let schedule = setup
+                .schedules
+                .iter()
+                .find(|(first, it)| **first == part.name || it.with.contains(&part.name));
+            if let (Some((first, schedule)), Some(_)) = (schedule, &self.args.names)
+                && let Some(keep) = schedule.keep.as_ref().map(ToString::to_string)
+            {
+                let with =
+                    schedule.with.iter().chain([first]).filter(|name| **name != part.name).cloned().collect();
+                let words = format!("a snapshot schedule that keeps {keep}");
+                had.insert(Guard::Schedule, Had { words, former: Some(Former::Schedule { keep, with }) });
+            }
             // The other volumes of its plan may still have that plan.
             let present = self.invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
             let group = present.into_iter().find(|plan| {

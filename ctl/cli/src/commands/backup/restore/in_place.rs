@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::mirror_of;
+use blkrepl_api::jobs::JobState;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::protection::BEFORE_RESTORE;
 use blkrepl_api::recovery::is_lost;
@@ -32,6 +33,9 @@ use super::{Part, Restore, advised, counter};
 
 /// How long the nodes may take to replace the files of a volume's replicas.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How often the wait for the attachment of a silent restore is repeated.
+const LEAVING_TRIES_MAX: usize = 5;
 
 /// False if the volume has no content to keep: it has lost all its copies, or has got blank ones since.
 fn keeps_content(status: &StatusView, volume: &VolumeView) -> bool {
@@ -213,20 +217,45 @@ impl Restore<'_> {
         let may_be_used =
             |volume: &&&VolumeView| volume.unfinished().is_some() || !served.contains(&&volume.name);
         for volume in volumes.iter().filter(may_be_used).filter(|volume| !is_lost(status, volume)) {
-            wait_unused(self.invocation, &volume.name, self.interrupt).map_err(|error| {
-                match volume.attached.clone() {
-                    Some(_) if volume.unfinished().is_some() => {
-                        retold(&error, |why| format!("{why} for another restore"))
-                    }
-                    Some(host) => {
-                        Refusal::from(Refused::InUse { volume: volume.name.clone(), by: User::Client(host) })
-                            .into()
-                    }
-                    None => error,
+            self.wait_for_leaving(volume).map_err(|error| match volume.attached.clone() {
+                Some(host) if volume.unfinished().is_some() => retold(&error, |why| {
+                    format!(
+                        "{why} for another restore; see `blkrepl job list`. If that command is dead, type \
+                             `blkrepl detach {} --client {host}`",
+                        volume.name
+                    )
+                }),
+                Some(host) => {
+                    Refusal::from(Refused::InUse { volume: volume.name.clone(), by: User::Client(host) })
+                        .into()
                 }
+                None => error,
             })?;
         }
         Ok(lines)
+    }
+
+    /// Waits until no host is attached. The attachment of a restore that has died with its node lasts for a minute.
+    fn wait_for_leaving(&self, volume: &VolumeView) -> Result<()> {
+        let wait = || wait_unused(self.invocation, &volume.name, self.interrupt);
+        let is_silent = || {
+            self.invocation.partial_status(&[]).is_ok_and(|status| {
+                let mut jobs = status.jobs.iter().filter(|job| job.volumes.contains(&volume.name));
+                status.feature_level >= Level::JOBS.into() && jobs.all(|job| job.state != JobState::Running)
+            })
+        };
+        for _ in 0..LEAVING_TRIES_MAX {
+            match wait() {
+                Err(_) if volume.unfinished().is_some() && !self.interrupt.is_set() && is_silent() => {
+                    console::err(format_args!(
+                        "waiting until the last restore has let go of {}",
+                        volume.name
+                    ));
+                }
+                result => return result,
+            }
+        }
+        wait()
     }
 
     /// Does all that comes before the first write. Returns the blocks that differ in each volume.
@@ -258,7 +287,7 @@ impl Restore<'_> {
         let name = format!("{BEFORE_RESTORE}{}-{:04x}", dated_name(when::now()), id.0 >> 112);
         let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
         for (part, volume) in parts.iter_mut().zip(volumes) {
-            self.note_descent(part, !keeps_content(status, volume))?;
+            self.note_descent(part)?;
             if !keeps_content(status, volume) {
                 let earlier = self.invocation.volume(&volume.name)?.fill.map(|fill| fill.source);
                 self.record(volume, earlier, Some(self.fill_of(part, false)))?;

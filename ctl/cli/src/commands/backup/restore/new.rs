@@ -4,11 +4,12 @@ use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointKind};
-use blkrepl_api::{NodeKind, RefusalKind, StatusView, request};
+use blkrepl_api::{NodeKind, Refusal, RefusalKind, StatusView, request};
 use blkrepl_host::console;
 use blkrepl_transfer::{Comparer, NewVolume, VolumeWriter, is_blank, points_of};
 
 use super::super::description;
+use super::setup::inherit_wish;
 use super::{Part, Restore, advised, counter};
 use crate::commands::cluster_file::{Setup, Volume};
 
@@ -20,7 +21,14 @@ impl Restore<'_> {
         let status = self.invocation.status()?;
         if self.args.names.is_some() {
             self.begin(parts, &[], &[])?;
-            return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
+            let mut lines = self.fill_all(parts, &setup, &status)?;
+            if parts.iter().any(|part| part.name == part.image.volume && status.volume(&part.name).is_none())
+            {
+                let text = "--as makes copies, without the service, schedule and plan that the volumes had; see \
+                            `blkrepl health`";
+                lines.push(text.into());
+            }
+            return Ok((lines, Vec::new()));
         }
         let mut empty = Vec::new();
         let missing =
@@ -113,13 +121,29 @@ impl Restore<'_> {
             if self.args.names.is_none() {
                 self.enlarge(&mut wanted, status)?;
             }
-            let placement = placement_words(&wanted, setup.volumes.get(&image.volume), status);
+            let old = setup.volumes.get(&image.volume);
             let (source, what) = self.source(image);
-            let new = NewVolume::plan(self.invocation, wanted, source, what, self.interrupt)?;
+            let plan = |wanted: &request::VolumeCreate| {
+                NewVolume::plan(self.invocation, wanted.clone(), source, what.clone(), self.interrupt)
+            };
+            let mut new = plan(&wanted)?;
+            // A copy that does not fit on all data nodes gets the copies of its volume.
+            let is_everywhere =
+                self.args.names.is_some() && wanted.copies.is_none() && wanted.replicas.is_empty();
+            let is_full = |why: &Refusal| why.kind == RefusalKind::NoRoom;
+            if let Some(old) = old
+                && is_everywhere
+                && new.try_out().is_err_and(|error| error.downcast_ref().is_some_and(is_full))
+            {
+                inherit_wish(&mut wanted, old, status);
+                new = plan(&wanted)?;
+            }
+            let placement = placement_words(&wanted, old, status);
             let kept = if new.finished().is_some() { ", which exists already" } else { "" };
             lines.push(format!("{} as {name}{kept}, {}{placement}", image.volume, bytes(image.size)));
             planned.extend(kept.is_empty().then_some((new, part)));
         }
+        NewVolume::try_out_together(&Vec::from_iter(planned.iter().map(|(new, _)| new)))?;
         if self.args.confirm.is_dry_run() {
             return planned.iter().try_for_each(|(new, _)| new.try_out()).map(|()| lines);
         }
@@ -164,7 +188,7 @@ impl Restore<'_> {
                 self.keep_stopped()?;
             }
             writer.flush()?;
-            self.note_descent(part, false)?;
+            self.note_descent(part)?;
             self.fill(planned)
         };
         volume.fill(content, || Ok(())).map(drop)

@@ -211,7 +211,7 @@ fn inherit_pool(
 }
 
 /// Gives a restored volume its `old` pool and number of copies. The copies that no node can take now follow later.
-fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
+pub(super) fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, status: &StatusView) {
     let is_placed = !wanted.replicas.is_empty() || !wanted.disks.is_empty();
     let copies = wanted.copies.or(old.copies).map_or(old.replicas.len(), usize::from);
     inherit_pool(wanted, old, (!is_placed).then_some(copies), status);
