@@ -267,8 +267,8 @@ impl Judge<'_> {
             pools.filter_map(|pool| Some(format!("{}: {}", pool.label(), pool.error.as_ref()?))).collect();
         if !broken.is_empty() {
             let text = format!("{name} cannot use {}", broken.join("; "));
-            let advice = "mend it; or give up its replicas with `blkrepl volume remove-replica`, forget it with \
-                          `blkrepl pool remove`, and add the replicas in another pool";
+            let advice = "mend it, or forget it with `blkrepl pool remove`. Remove its replicas before that, and add \
+                          them in another pool afterwards";
             self.add(K::PoolUnusable, name, text, advice);
         }
         let full: Vec<_> = node.storage.iter().filter_map(StorageView::fullness).collect();

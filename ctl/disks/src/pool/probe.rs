@@ -62,5 +62,22 @@ fn read_first(file: &File) -> io::Result<()> {
     let offset = rustix::fs::seek(file, SeekFrom::Data(0)).unwrap_or(0);
     let mut buffer = [0; 2 * BLOCK_LEN];
     let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_LEN;
-    file.read_at(&mut buffer[start..start + BLOCK_LEN], offset - offset % BLOCK_LEN as u64).map(drop)
+    match file.read_at(&mut buffer[start..start + BLOCK_LEN], offset - offset % BLOCK_LEN as u64)? {
+        // The device of a disk that has gone may stay, with a capacity of 0.
+        0 => Err(io::Error::from_raw_os_error(libc::ENXIO)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_without_capacity_is_dead_and_a_hole_is_not() {
+        let file = tempfile::tempfile().unwrap();
+        assert!(judge(Path::new("disk"), read_first(&file)).is_err());
+        file.set_len(1 << 20).unwrap();
+        assert!(judge(Path::new("disk"), read_first(&file)).is_ok());
+    }
 }

@@ -206,6 +206,13 @@ async fn check_removal(runner: &JobRunner, state: &ClusterState, removal: &Remov
             "{name} cannot remove itself; run the command on another node"
         )));
     }
+    let inherits = |other: &Removal| other.heir.as_ref().is_some_and(|heir| heir.node == node);
+    if let Some((job, _)) = state.jobs.removals().find(|(_, other)| inherits(other) && !removal.is_lost) {
+        return Err(RefusalKind::InUse.with(format!(
+            "job {0}, `{1}`, copies replicas to {name}; wait for it, or type `blkrepl job cancel {0}`",
+            job.id, job.order.command
+        )));
+    }
     cluster.judge(ClusterOp::SetDuty { node, duty: Some(Duty::Leaving) })?;
     cluster.check_quorum().await?;
     state.check_presence(removal, cluster.probe(node, STATUS_CALL_TIMEOUT * 2).await.is_ok())

@@ -37,6 +37,13 @@ pub(super) fn add(draft: &mut Draft<'_>) {
                 draft.places.wrong(&path, why);
             }
             draft.target.pools.entry(pool.clone()).or_default().insert(node.clone(), backing.clone());
+            if draft.options.is_dry_run {
+                draft.plan.report.remark(
+                    "pool",
+                    pool,
+                    format!("only the real run looks for {backing} on {node}"),
+                );
+            }
             let (dir, lvm) = match backing {
                 Backing::Dir(dir) => (Some(dir.clone()), None),
                 Backing::Lvm { .. } => (None, Some(backing.to_string())),

@@ -57,6 +57,11 @@ pub(super) fn create(draft: &mut Draft<'_>) {
     new().for_each(|(name, volume)| create_one(draft, name, volume));
     if has_its_places {
         try_creations(draft);
+    } else if draft.options.is_dry_run {
+        for (name, _) in new() {
+            let text = "its room is checked only by the real run, after the pools and zones are set";
+            draft.plan.report.remark("volume", name, text.into());
+        }
     }
 }
 
@@ -273,13 +278,15 @@ fn move_replicas(
     }
     let mut after = BTreeMap::new();
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
-        // A job may have moved the replica out of the wished pool.
-        let is_as_wished = new.copies.is_some() && new.storage.is_empty() && stated.is_some() && !binds;
+        // A job may have moved some of the replicas out of the wished pool.
+        let is_in_pool = old.replicas.iter().any(|node| old.place(node) == new.pool.as_ref());
+        let is_as_wished =
+            new.copies.is_some() && new.storage.is_empty() && stated.is_some() && !binds && is_in_pool;
         let differs = new.place(node).is_some_and(|place| Some(place) != old.place(node));
         if nodes.contains(node) && differs && !is_as_wished {
             let note = format!(
                 "volume {name}: its replica on {node} stays where it is; to move it, use `blkrepl volume \
-                 remove-replica`, and then `add-replica` with --pool or --disk"
+                 add-replica` with --pool or --disk on a free node, and then `remove-replica`"
             );
             draft.plan.report.notes.push(note);
         }
