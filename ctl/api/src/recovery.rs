@@ -224,11 +224,18 @@ pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -
     if !needs_backup(status, volume) {
         return None;
     }
-    let newest =
-        volume.targets().iter().filter_map(|target| target.runs.last.as_ref()).max_by_key(|run| run.time)?;
-    let names = groups.backed_up_with(volume, &newest.place, newest.time);
-    let restore = restore_command(&newest.place, &names, newest.time);
-    Some(format!("if no copy comes back, `{restore} --in-place --lost`"))
+    let command = |target: &TargetStatus| {
+        let last = target.runs.last.as_ref()?;
+        let names = groups.backed_up_with(volume, &last.place, last.time);
+        Some(format!("`{} --in-place --lost`", restore_command(&last.place, &names, last.time)))
+    };
+    let mut targets = Vec::from_iter(volume.targets().iter().filter(|target| target.runs.last.is_some()));
+    targets.sort_by_key(|target| Reverse(target.runs.last.as_ref().map(|run| run.time)));
+    // The newest backup may have died with the replicas.
+    let other =
+        targets.iter().skip(1).min_by_key(|target| target.holding.is_local).and_then(|it| command(it));
+    let other = other.map(|other| format!("; if that directory is lost too, {other}")).unwrap_or_default();
+    Some(format!("if no copy comes back, {}{other}", command(targets.first()?)?))
 }
 
 /// The answers of several as a table.

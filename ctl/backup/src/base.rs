@@ -201,7 +201,7 @@ pub(crate) fn choose<T>(
     Ok((None, why.or(Some(Obstacle::IsFirst))))
 }
 
-/// Tells if the next full image, of `needed` bytes, fits now and soon would not, while expired files pile up in a
+/// Tells if the next full image, of `needed` bytes, fits now and soon would not, while replaced blocks pile up in a
 /// `chain`. It frees them only if the rule has given up the chain's full image, and keeps no older chain.
 fn ballast(manifest: &Manifest, chain: &[&Image], needed: u64, room: u64) -> Option<Obstacle> {
     let (full, increments) = chain.split_first()?;
@@ -211,7 +211,9 @@ fn ballast(manifest: &Manifest, chain: &[&Image], needed: u64, room: u64) -> Opt
     let is_short = (needed..needed.saturating_mul(2).saturating_add(bytes(true))).contains(&room);
     let is_older =
         |image: &Image| image.kept && image.volume_id == full.volume_id && image.number <= full.number;
-    (is_short && bytes(false) >= needed / 4 && bytes(false) > 0 && !manifest.images.iter().any(is_older))
+    let replaced =
+        full.file_bytes.saturating_add(bytes(false)).saturating_add(bytes(true)).saturating_sub(needed);
+    (is_short && replaced > needed / 4 && !manifest.images.iter().any(is_older))
         .then(|| Obstacle::Ballast(bytes(false).saturating_add(full.file_bytes)))
 }
 

@@ -286,7 +286,19 @@ impl<'m> History<'m> {
         let own = record.mirror.as_ref().filter(|own| own.era > 0)?;
         let era_of =
             |image: &Image| term(image).filter(|term| term.volume == own.volume).map(|term| term.era);
-        if self.manifest.images.iter().any(|image| image.kept && era_of(image) >= Some(own.era)) {
+        // A site that has left the mirror may have used this era, too.
+        let is_abandoned = |image: &Image| {
+            let site = image.site().unwrap_or_default();
+            self.is_closed(image)
+                && site != record.site
+                && record.far_site.as_ref().is_some_and(|far| far != site)
+        };
+        if self
+            .manifest
+            .images
+            .iter()
+            .any(|image| image.kept && era_of(image) >= Some(own.era) && !is_abandoned(image))
+        {
             return None;
         }
         let is_far =

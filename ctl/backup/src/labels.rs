@@ -71,11 +71,16 @@ pub(crate) fn update(directory: &Directory, next: &Manifest) -> Result<()> {
     let now = directory.manifest();
     let mut olds = now.images.iter().peekable();
     let mut changed = Vec::new();
+    let pinned = next.images.iter().rev().filter(|image| image.pinned);
+    let last_pins = BTreeSet::from_iter(pinned.take(FLUSHED_MAX).map(|image| image.number));
     for image in &next.images {
         while olds.next_if(|old| old.number < image.number).is_some() {}
         let old = olds.peek().filter(|old| old.file == image.file && old.file_bytes > 0);
         let is_same = |old: &Image| old == image || Label::of(now, old) == Label::of(next, image);
-        if image.file_bytes > 0 && !(now.has_owners() && old.is_some_and(|old| is_same(old))) {
+        let is_written = now.has_owners() && old.is_some_and(|old| is_same(old));
+        // The disk may have been full when the pin was set.
+        let lacks_pin = || !read(directory, &image.file).is_ok_and(|it| it.is_some_and(|it| it.image.pinned));
+        if image.file_bytes > 0 && (!is_written || last_pins.contains(&image.number) && lacks_pin()) {
             changed.push((image, old.is_none()));
         }
     }
@@ -89,13 +94,21 @@ pub(crate) fn update(directory: &Directory, next: &Manifest) -> Result<()> {
     Ok(())
 }
 
-/// Writes the label of an image again if it is missing or damaged, and says so.
+/// Writes the label of an image again if it is missing, damaged or outdated, and says so.
 pub(crate) fn mend(directory: &Directory, image: &Image) -> Result<()> {
     let manifest = directory.manifest();
-    if manifest.has_owners() && !directory.is_rebuilt() && read(directory, &image.file)?.is_none() {
+    let marks = |image: &Image| (image.pinned, image.owner.clone());
+    let is_right = |label: Label| marks(&label.image) == marks(image);
+    if manifest.has_owners()
+        && !directory.is_rebuilt()
+        && !read(directory, &image.file)?.is_some_and(is_right)
+    {
         directory.check_current()?;
         directory.replace(&label_of(image), &Label::of(manifest, image).encode()?, true)?;
-        console::err(format_args!("{} was missing or damaged, and is written again", label_of(image)));
+        console::err(format_args!(
+            "{} was missing, damaged or outdated, and is written again",
+            label_of(image)
+        ));
     }
     Ok(())
 }

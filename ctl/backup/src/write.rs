@@ -335,8 +335,10 @@ impl<'d> ImageWriter<'d> {
             judged(proof())?.ok().flatten().context("it does not read back as it was written")?;
         directory.finish_sums(&image)?;
         directory.rename(&file, &image.file)?;
-        // The blocks that this image replaces count twice, until the next one.
-        let full_bytes = base_bytes.saturating_add(file_bytes);
+        // The blocks that this image replaces count twice, until the next one. But no image is much longer than its
+        // volume.
+        let longest = image.size.saturating_add(image.size / 16).max(file_bytes).max(base_bytes);
+        let full_bytes = base_bytes.saturating_add(file_bytes).min(longest);
         Ok(Written {
             image: Image { kept: true, file_bytes, full_bytes, file_hash: Some(hash), ..image },
             changed_bytes,

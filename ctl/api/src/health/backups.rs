@@ -148,7 +148,8 @@ fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Op
     // Only the source of a mirror restores.
     let restore = match whole {
         Some(whole) if !target.is_suspended => {
-            format!("; if that backup is right, `blkrepl restore --from {place} --at {whole} --in-place`")
+            let restore = format!("blkrepl restore --from {place} --at {whole} --exactly --in-place");
+            format!("; if that backup is right, `{restore}`")
         }
         _ => String::new(),
     };

@@ -65,6 +65,9 @@ pub struct BackupDid {
     /// What has protected the volumes when they were backed up. Health warns until they have that again.
     #[serde(default)]
     pub had: Guards,
+    /// The volume is a copy of the one with this name, so `had` is expected only of a volume that takes that name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_of: Option<String>,
 }
 
 /// Forget the backups of a volume.

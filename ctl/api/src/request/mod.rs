@@ -206,7 +206,7 @@ requests! {
     BackupRecord { volume, time, place, failure, due_within } -> Done, Change, FullNode, Operators;
     BackupFound { place, holdings: _ } -> Done, Change, FullNode, Operators;
     BackupAncestry { directory, ids } -> Vec<AncestryView>, Inspect, FullNode, Operators;
-    BackupDid { directory, ids, deed: _, had: _ } -> Done, Change, FullNode, Operators;
+    BackupDid { directory, ids, deed: _, had: _, copy_of } -> Done, Change, FullNode, Operators;
     BackupForget { volume, place } -> Done, Change, FullNode, Operators;
     BackupPlan { name, plan, replaced, confirmed, former } -> Done, Change, FullNode, Local;
     BackupUnplan { name } -> Done, Change, FullNode, Operators;

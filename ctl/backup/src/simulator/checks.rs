@@ -176,7 +176,7 @@ impl World {
                 self.change(|manifest| manifest.choose_branches(&[file.into()]));
                 self.look(at, false);
             }
-            ["restore", "--from", PLACE, "--at", file, "--in-place"] => {
+            ["restore", "--from", PLACE, "--at", file, "--exactly", "--in-place"] => {
                 self.reach("advice: restore");
                 let Some(Ok(Some(image))) = listed(self, file).map(|image| self.chosen(Some(image.time)))
                 else {

@@ -116,3 +116,15 @@ fn a_new_chain_begins_while_its_full_image_still_fits() {
         assert_eq!(has_begun, begins, "{keep}");
     }
 }
+
+#[test]
+fn a_pin_that_has_not_reached_its_label_does_so_with_the_next_backup() {
+    let Some((_top, mut rig)) = with_backups("backup_late_pin", Format::Third) else { return };
+    let label = rig.path.join(rig.listed()[0].file.clone() + ".json");
+    let unpinned = fs::read(&label).unwrap();
+    rig.open().change(|manifest| manifest.images[0].pinned = true).unwrap();
+    fs::write(&label, unpinned).unwrap();
+    rig.back_up();
+    lose_manifests(&rig);
+    assert!(rig.listed()[0].pinned);
+}

@@ -10,6 +10,7 @@ use crate::state::ClusterState;
 use crate::state::backups::{
     BackupOp, BackupRecord, BackupRun, Removal, TARGETS_MAX, TIMES_MAX, Target, place_of,
 };
+use crate::state::protection::Place;
 use crate::state::services::record::short_line;
 
 pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> Result<(), Refused> {
@@ -71,6 +72,14 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 let ancestry = state.ancestry.get_or_insert_with(volume, Default::default);
                 ancestry.note(short_line(&directory), lineage, deed);
                 state.protection.expect(volume, guards);
+            }
+        }
+        BackupOp::Vacant { name, guards } => {
+            super::nodes::check_name("volume", &name)?;
+            if state.volume_by_name(&name).is_none() {
+                let place = Place::Name(name);
+                let known = state.protection.fill(&place);
+                state.protection.vacate(place, if known.is_empty() { guards } else { known });
             }
         }
     }

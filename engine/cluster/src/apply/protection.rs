@@ -159,6 +159,16 @@ mod tests {
     }
 
     #[test]
+    fn a_restored_copy_lacks_the_plan_of_its_backup_once_it_takes_the_name() {
+        let mut c = cluster();
+        let guards = [(Guard::Backups, String::from("the backup plan shop").into())].into();
+        c.must(ClusterOp::Backup(crate::state::backups::BackupOp::Vacant { name: "shop".into(), guards }));
+        assert_eq!(lost(&c), []);
+        c.must(ClusterOp::RenameVolume { volume: COPY, from: "copy".into(), to: "shop".into() });
+        assert_eq!(lost(&c), [(COPY, "the backup plan shop".into())]);
+    }
+
+    #[test]
     fn one_new_plan_makes_up_neither_for_two_nor_for_a_group() {
         let mut c = cluster();
         let other = VolumeId(9);

@@ -168,6 +168,9 @@ pub enum BackupOp {
     Found { place: String, holdings: Vec<(VolumeId, Holding)> },
     /// These volumes were backed up to the directory with this id, or restored from there. Each is to have the guards.
     Did { directory: String, deeds: Vec<(VolumeId, Deed, Guards)> },
+    /// A backup of a volume with this name was restored under another name. The volume that takes the name is to have
+    /// the guards, unless the name is in use or the cluster knows what it had.
+    Vacant { name: String, guards: Guards },
 }
 
 impl BackupOp {
@@ -175,7 +178,7 @@ impl BackupOp {
         match self {
             Self::Record { .. } | Self::Forget { .. } => Level::SNAPSHOTS,
             Self::ForgetPlace { .. } | Self::Found { .. } => Level::PLANS,
-            Self::Did { .. } => Level::BRANCHES,
+            Self::Did { .. } | Self::Vacant { .. } => Level::BRANCHES,
         }
     }
 }

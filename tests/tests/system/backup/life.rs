@@ -68,7 +68,7 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         };
         check_kept(5)?;
 
-        json(command(cluster, "n1", dir, &format!("{BOTH} --keep 5x1s")))?;
+        json(command(cluster, "n1", dir, &format!("{BOTH} --keep 5x1s --yes")))?;
         check_kept(4)?;
         // The first and the newest backup stay.
         wal.touch(cluster)?;
@@ -86,7 +86,9 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         refused(&restore("--as new,wal")?, &["'wal' exists"])?;
         refused(&restore("--volume logs --as new")?, &["no backup of logs"])?;
         refused(&restore("--at 2001-02-03 --as a,b")?, &["up to 2001-02-03 23:59:59 UTC", "the oldest"])?;
-        restore(&format!("--volume wal,vol0 --at {} --as wal2,db2", file_of(&taken[3].0)))?.ok()?;
+        let said =
+            restore(&format!("--volume wal,vol0 --at {} --as wal2,db2", file_of(&taken[3].0)))?.ok()?;
+        ensure!(said.stderr.contains("the backup that --at names is gone"), "{}", said.text());
         check_volume(cluster, "db2", &taken[1].1)?;
         check_volume(cluster, "wal2", &taken[1].2)?;
 
@@ -97,7 +99,7 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         let view = json(command(cluster, "n1", dir, "snapshot list vol0"))?;
         let name = text(&view["volumes"][0]["points"][0]["name"]);
         cluster.cli("n1", &["snapshot", "delete", &format!("vol0@{name}")])?.ok()?;
-        let full = json(command(cluster, "n2", other, "backup vol0 --to DIR --keep 1x1s"))?;
+        let full = json(command(cluster, "n2", other, "backup vol0 --to DIR --keep 1x1s --yes"))?;
         ensure!(text(&full["volumes"][0]["why"]).contains("no longer has the bookmark"), "{full}");
         ensure!(items(&full["pruned"]).len() == 2, "{full}");
         check_file(other, file_of(&full), &db.content)?;
@@ -185,7 +187,7 @@ fn pruning_spares_the_last_intact_backup(cluster: &Cluster, dir: &Path, wal: &mu
     json(command(cluster, "n1", dir, "backup wal --to DIR"))?;
     wal.change(cluster, &[(0, BLOCK)], &[])?;
     flip(&dir.join(file_of(&json(command(cluster, "n1", dir, "backup wal --to DIR"))?)), wal)?;
-    let next = json(command(cluster, "n1", dir, "backup wal --to DIR --keep 1x1s"))?;
+    let next = json(command(cluster, "n1", dir, "backup wal --to DIR --keep 1x1s --yes"))?;
     ensure!(text(&next["volumes"][0]["why"]).contains("has found"), "{next}");
     check_file(dir, file_of(&next), &wal.content)?;
     check_no_remains(dir)

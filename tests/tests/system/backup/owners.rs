@@ -64,7 +64,7 @@ fn a_restore_and_a_check_neither_wait_for_a_backup_nor_hold_one_up() {
         json(line("backup vol0 --to DIR"))?;
         let old = model.content.clone();
         model.touch(cluster)?;
-        let backup = Held::before_copying(line("backup vol0 --to DIR --full --keep 1x1s"), top)?;
+        let backup = Held::before_copying(line("backup vol0 --to DIR --full --keep 1x1s --yes"), top)?;
         json(line("backup check DIR"))?;
         let restore = Held::before_copying(line("restore --from DIR --as copy"), top)?;
         backup.release()?;
@@ -164,7 +164,7 @@ fn the_first_rule_gives_notice_and_the_file_of_a_removed_backup_stands_for_no_ot
         ensure!(first["waiting"] == serde_json::json!([plain["time"]]) && listed(dir)?.len() == 3, "{first}");
         must("backup vol0 --to DIR --keep 1x1s --yes")?;
         refused(
-            &run(&format!("restore --from DIR --at {} --as copy", file_of(&plain)))?,
+            &run(&format!("restore --from DIR --at {} --exactly --as copy", file_of(&plain)))?,
             &["has no backup"],
         )?;
 

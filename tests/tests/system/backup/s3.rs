@@ -32,7 +32,7 @@ fn the_encrypted_copy_restores_and_outlives_a_ruined_original() {
         cluster.must(&format!("volume create db --size {MIB}"))?;
         let dir = &top.join("db");
         let mut model = Model::blank("db", MIB, 1);
-        for flags in ["", " --full --keep 1x1s", ""] {
+        for flags in ["", " --full --keep 1x1s --yes", ""] {
             model.change(cluster, &[(0, 4 * BLOCK)], &[])?;
             json(command(cluster, "n1", dir, &format!("backup db --to DIR{flags}")))?;
             script(upload)?.ok()?;

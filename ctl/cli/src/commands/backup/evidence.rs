@@ -56,15 +56,17 @@ pub(super) fn add_bookmarks(
     Ok(())
 }
 
-/// Records a deed of the volumes with these ids. Health warns until they have what they `had`.
+/// Records a deed of the volumes with these ids. Health warns until they have what they `had`. Of a
+/// copy, that is expected only when it takes the name of its original.
 pub(super) fn tell(
     invocation: &Invocation,
     directory: &Directory,
     ids: Vec<String>,
     deed: Deed,
     had: Guards,
+    copy_of: Option<String>,
     interrupt: &Interrupt,
 ) -> Result<(), Refusal> {
-    let request = request::BackupDid { directory: directory.manifest().id.clone(), ids, deed, had };
+    let request = request::BackupDid { directory: directory.manifest().id.clone(), ids, deed, had, copy_of };
     patiently(interrupt, || invocation.ask(&request)).map(drop)
 }

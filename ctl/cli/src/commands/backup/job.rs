@@ -184,8 +184,15 @@ impl<'a> Job<'a> {
         self.evidence.iter_mut().for_each(|evidence| evidence.note(id, time));
         let ids = self.volumes.iter().map(|volume| volume.id.clone()).collect();
         if self.status.feature_level >= Level::BRANCHES.into()
-            && let Err(refusal) =
-                evidence::tell(self.invocation, directory, ids, Deed::Made(id), Guards::new(), self.interrupt)
+            && let Err(refusal) = evidence::tell(
+                self.invocation,
+                directory,
+                ids,
+                Deed::Made(id),
+                Guards::new(),
+                None,
+                self.interrupt,
+            )
         {
             console::err(format_args!(
                 "only its bookmark tells that the volume goes on from this backup: {refusal}"

@@ -73,7 +73,13 @@ pub(crate) fn ancestry(state: &ClusterState, request: &BackupAncestry) -> Result
 
 pub(crate) async fn did(cluster: &Cluster, request: &BackupDid) -> Result<Done, Refusal> {
     check_level(&cluster.state(), Level::BRANCHES, "record the history of backups")?;
-    let deed = |id: &String| Ok((parse_id(id)?, request.deed.clone(), request.had.clone()));
+    let mut had = request.had.clone();
+    if let Some(name) = request.copy_of.clone() {
+        cluster
+            .submit(ClusterOp::Backup(BackupOp::Vacant { name, guards: std::mem::take(&mut had) }))
+            .await?;
+    }
+    let deed = |id: &String| Ok((parse_id(id)?, request.deed.clone(), had.clone()));
     let deeds = request.ids.iter().map(deed).collect::<Result<_, Refusal>>()?;
     cluster.submit(ClusterOp::Backup(BackupOp::Did { directory: request.directory.clone(), deeds })).await?;
     // The command's next request relies on it.

@@ -17,7 +17,7 @@ use crate::run::Invocation;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct At {
     time: u64,
-    /// It names the file of a backup, so no earlier backup will do.
+    /// It names the file of a backup, so an earlier backup would be a surprise.
     is_file: bool,
 }
 
@@ -40,6 +40,12 @@ impl RestoreArgs {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
         let mut backup = self.backup(history, all, &volumes)?;
         self.check_not_foreign(invocation, all, backup)?;
+        if self.at.is_some_and(|at| at.is_file && at.time != backup.time()) {
+            console::err(format_args!(
+                "the backup that --at names is gone, so this is the one before it, of {}; --exactly refuses that",
+                when::shown(backup.time())
+            ));
+        }
         let names = self.names.as_ref().unwrap_or(&volumes);
         let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
         if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
@@ -72,12 +78,8 @@ impl RestoreArgs {
         Ok(Some(names.iter().map(|name| former(name).unwrap_or(name).clone()).collect()))
     }
 
-    fn is_exact(&self) -> bool {
-        self.exactly || self.at.is_some_and(|at| at.is_file)
-    }
-
     fn allows(&self, backup: &Backup<'_>) -> bool {
-        self.at.is_none_or(|at| backup.time() == at.time || backup.time() < at.time && !self.is_exact())
+        self.at.is_none_or(|at| backup.time() == at.time || backup.time() < at.time && !self.exactly)
     }
 
     /// Fails if the newest `backup` is another cluster's, while a volume of this cluster has backups under its name.
@@ -217,7 +219,7 @@ impl RestoreArgs {
         chosen.ok_or_else(|| {
             RefusalKind::NotFound.with(format!(
                 "{dir} has no backup of {names} {} {}; the oldest is of {}",
-                if self.is_exact() { "at" } else { "up to" },
+                if self.exactly { "at" } else { "up to" },
                 when::shown(until.unwrap_or_default()),
                 when::shown(oldest.time())
             ))

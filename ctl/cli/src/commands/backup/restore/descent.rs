@@ -11,6 +11,7 @@ use blkrepl_host::console;
 use super::super::points::patiently;
 use super::super::{description, evidence, record};
 use super::{Part, Restore};
+use crate::commands::cluster_file::Setup;
 
 impl Restore<'_> {
     /// Records what the unfinished volume of a part will go on from. A volume that comes back in place of a lost one
@@ -24,8 +25,9 @@ impl Restore<'_> {
         let history = History::of(self.directory.manifest());
         let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0));
         let mut had = Guards::new();
-        if part.name == part.image.volume && volume.id != part.image.volume_id {
-            let setup = description::read(self.directory, self.backup);
+        let original = &part.image.volume;
+        if volume.id != part.image.volume_id {
+            let setup = self.with_last_plans(description::read(self.directory, self.backup));
             let planned = setup.plans.first_key_value().map(|(name, plan)| Had {
                 words: format!("the backup plan {name}"),
                 former: Some(Former::Plan(plan.settings.clone().into())),
@@ -39,36 +41,47 @@ impl Restore<'_> {
                 setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}").into())),
             );
             // Without --as, the command itself brings the schedule back.
-            let schedule = setup
-                .schedules
-                .iter()
-                .find(|(first, it)| **first == part.name || it.with.contains(&part.name));
+            let schedule =
+                setup.schedules.iter().find(|(first, it)| **first == *original || it.with.contains(original));
             if let (Some((first, schedule)), Some(_)) = (schedule, &self.args.names)
                 && let Some(keep) = schedule.keep.as_ref().map(ToString::to_string)
             {
                 let with =
-                    schedule.with.iter().chain([first]).filter(|name| **name != part.name).cloned().collect();
+                    schedule.with.iter().chain([first]).filter(|name| **name != *original).cloned().collect();
                 let words = format!("a snapshot schedule that keeps {keep}");
                 had.insert(Guard::Schedule, Had { words, former: Some(Former::Schedule { keep, with }) });
             }
             // The other volumes of its plan may still have that plan.
             let present = self.invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
             let group = present.into_iter().find(|plan| {
-                let former = setup.plans.get(&plan.name).filter(|former| former.volumes.contains(&part.name));
+                let former = setup.plans.get(&plan.name).filter(|former| former.volumes.contains(original));
                 former.is_some_and(|former| {
-                    plan.spec.volumes.iter().any(|it| *it != part.name && former.volumes.contains(it))
+                    plan.spec.volumes.iter().any(|it| *it != *original && former.volumes.contains(it))
                 })
             });
             had.extend(group.map(|plan| (Guard::Group, plan.name.into())));
         }
+        let copy_of = (part.name != *original && !had.is_empty()).then(|| original.clone());
         Ok(evidence::tell(
             self.invocation,
             self.directory,
             vec![volume.id.clone()],
             deed,
             had,
+            copy_of,
             self.interrupt,
         )?)
+    }
+
+    /// Gives the description of the chosen backup the plans and mirrors that its volume had last.
+    pub(super) fn with_last_plans(&self, setup: Setup) -> Setup {
+        let id = &self.backup.0[0].volume_id;
+        let all = self.directory.listing().backups;
+        let last = all.iter().rfind(|backup| backup.0.iter().any(|image| image.volume_id == *id));
+        match last.map(|backup| description::read(self.directory, *backup)) {
+            Some(Setup { plans, mirrors, .. }) if !plans.is_empty() => Setup { plans, mirrors, ..setup },
+            _ => setup,
+        }
     }
 
     /// After a restore in place, closes the other branches of the volumes. If a backup runs, or the directory is

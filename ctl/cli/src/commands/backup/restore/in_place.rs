@@ -5,7 +5,7 @@
 //! the mirror and the next backup pay only for those.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
@@ -16,7 +16,7 @@ use blkrepl_api::protection::BEFORE_RESTORE;
 use blkrepl_api::recovery::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
-use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, when};
+use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, retry, when};
 use blkrepl_backup::Ranges;
 use blkrepl_cluster::fill::Fill;
 use blkrepl_cluster::{Level, Refused, User};
@@ -34,6 +34,9 @@ use super::{Part, Restore, advised, counter};
 /// How long the nodes may take to replace the files of a volume's replicas.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// How long nodes that have just started may take to serve a volume, or to find that its replicas have failed.
+const SETTLING_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How often the wait for the attachment of a silent restore is repeated.
 const LEAVING_TRIES_MAX: usize = 5;
 
@@ -48,7 +51,7 @@ impl Restore<'_> {
     pub(super) fn in_place(&self, parts: &mut [Part<'_>]) -> Result<(Vec<String>, Vec<String>)> {
         self.invocation.check_level(Level::PLANS, "restore in place")?;
         self.invocation.catch_up_or_fail()?;
-        let status = self.invocation.status()?;
+        let status = self.settled_status(parts)?;
         let (parts, missing) = self.split_off_missing(parts, &status);
         let volumes = parts.iter_mut().map(|part| self.find(part, &status)).collect::<Result<Vec<_>>>()?;
         let names = Vec::from_iter(parts.iter().map(|part| part.name.clone()));
@@ -102,6 +105,25 @@ impl Restore<'_> {
         self.drop_stopped(&mut starting)?;
         lines.extend(self.left_stopped(parts, &starting)?);
         Ok((lines, starting))
+    }
+
+    /// The status, as soon as each volume of the parts is served or lost. Just after the start of its nodes, a volume
+    /// is neither, and the restore cannot tell yet whether it has content to keep.
+    fn settled_status(&self, parts: &[Part<'_>]) -> Result<StatusView, Refusal> {
+        let is_meant = |volume: &&VolumeView| {
+            parts.iter().any(|it| it.name == volume.name || it.image.volume_id == volume.id)
+        };
+        let settled = retry::until(Instant::now() + SETTLING_TIMEOUT, || {
+            let status = self.invocation.status()?;
+            let is_settled =
+                |volume: &VolumeView| volume.serving || volume.demoted || is_lost(&status, volume);
+            if self.interrupt.is_set() || status.volumes.iter().filter(is_meant).all(is_settled) {
+                Ok(status)
+            } else {
+                Err(RefusalKind::NotInSync.with("a volume is neither served nor lost"))
+            }
+        });
+        settled.or_else(|_| self.invocation.status())
     }
 
     /// The parts whose volumes exist, and the others. A backup may have a volume that a machine's older image lacks.
