@@ -101,8 +101,8 @@ struct PeerConnections {
     failure: String,
     /// The last connect was refused: the node's machine is up, so another attempt is answered at once.
     was_refused: bool,
-    /// The feature levels that the node announced in its last greeting.
-    speaks: Option<Speaks>,
+    /// The feature levels that the node announced in its last greeting, and the run that did so.
+    speaks: Option<(Speaks, Incarnation)>,
     /// When the node last answered a request.
     answered: Option<Instant>,
 }
@@ -296,13 +296,19 @@ impl Peers {
     }
 
     /// Records the feature levels that a node supports.
-    pub(super) fn heard(&self, node: NodeId, speaks: Speaks) {
-        lock(&self.inner.targets).entry(node).or_default().speaks = Some(speaks);
+    pub(super) fn heard(&self, node: NodeId, speaks: Speaks, run: Incarnation) {
+        lock(&self.inner.targets).entry(node).or_default().speaks = Some((speaks, run));
     }
 
     /// The feature levels that a node announced when it was last connected.
     pub(super) fn speaks(&self, node: NodeId) -> Option<Speaks> {
-        lock(&self.inner.targets).get(&node)?.speaks
+        self.speaks_since(node, None)
+    }
+
+    /// As [`Self::speaks`], unless the node has restarted as `newest` since. It may run another release then.
+    pub(super) fn speaks_since(&self, node: NodeId, newest: Option<Incarnation>) -> Option<Speaks> {
+        let (speaks, run) = lock(&self.inner.targets).get(&node)?.speaks?;
+        newest.is_none_or(|newest| newest.boot <= run.boot).then_some(speaks)
     }
 
     /// True if a node has answered within `time`.
@@ -406,7 +412,7 @@ impl Peers {
         };
         if is_meant(request, &greeted) {
             let speaks = if let ReplyBody::Speaks(speaks) = greeted.body { speaks } else { Speaks::FIRST };
-            self.heard(node, speaks);
+            self.heard(node, speaks, greeted.from.incarnation);
         }
         read_reply(stream).await
     }

@@ -293,8 +293,12 @@ impl Control {
     pub fn refused(&self) -> BTreeMap<NodeId, String> {
         let inner = self.inner();
         let state = self.inner().current();
-        let refusal =
-            |node: &NodeId| inner.peers.speaks(*node)?.refusal(&state.node_label(*node), state.level);
+        let refusal = |node: &NodeId| {
+            inner
+                .peers
+                .speaks_since(*node, state.newest(*node))?
+                .refusal(&state.node_label(*node), state.level)
+        };
         state.nodes.keys().filter_map(|node| Some((*node, refusal(node)?))).collect()
     }
 

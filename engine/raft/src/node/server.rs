@@ -201,7 +201,7 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
     {
         tracing::warn!(node = inner.me.0, why, "refused a node");
         // Record the sender's feature levels for `blkrepl status`: the sender may exit before this node ever calls it.
-        inner.peers.heard(request.from.node, speaks);
+        inner.peers.heard(request.from.node, speaks, request.from.incarnation);
         return ReplyBody::Declined(why);
     }
     if let Some(run) = disproves(inner, &request).await {
