@@ -6,6 +6,8 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
 /// Prints a line to standard output, if that is possible.
 pub fn out(line: impl Display) {
     let _unread = writeln!(io::stdout(), "{line}");
@@ -14,4 +16,15 @@ pub fn out(line: impl Display) {
 /// Prints a line to standard error, if that is possible.
 pub fn err(line: impl Display) {
     let _unread = writeln!(io::stderr(), "{line}");
+}
+
+/// True if nobody can read standard output and standard error any more, as after a lost `ssh` session without a
+/// terminal. Such a loss sends no signal.
+#[must_use]
+pub fn is_unread() -> bool {
+    let stdout = io::stdout();
+    let stderr = io::stderr();
+    let mut both = [PollFd::new(&stdout, PollFlags::empty()), PollFd::new(&stderr, PollFlags::empty())];
+    poll(&mut both, Some(&Timespec::default())).is_ok()
+        && both.iter().all(|it| it.revents().intersects(PollFlags::ERR | PollFlags::HUP))
 }

@@ -254,6 +254,27 @@ fn ctrl_c_cancels_a_job_and_health_warns_of_one_that_is_stuck() {
 }
 
 #[test]
+fn a_command_that_nobody_reads_leaves_its_job_running_at_an_obstacle() {
+    with_fleet("jobs_unread", |fleet| {
+        found(fleet)?;
+        fleet.json("n1", &format!("volume create db {VOLUME} --replicas n1,n2"))?;
+        lies_on(fleet, "db", &["n1", "n2"])?;
+        fleet.json("n1", "volume demote db")?;
+        let (reader, writer) = std::io::pipe()?;
+        drop(reader);
+        let mut command = Command::new(blkrepl()?);
+        command.arg("--admin").arg(fleet.home("n3/admin.sock")).args(["node", "empty", "n2"]);
+        let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+        let stuck = has_finding(fleet, "job_stuck", "`node empty n2`, is stuck");
+        child.kill()?;
+        child.wait()?;
+        stuck?;
+        promote(fleet)?;
+        wait_done(fleet, "node empty n2")
+    });
+}
+
+#[test]
 fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
     with_fleet("wishes", |fleet| {
         found(fleet)?;

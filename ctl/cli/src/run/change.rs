@@ -95,6 +95,18 @@ impl Invocation {
         let mut bar = Bar::default();
         let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {
             if !ctrl_c.has_come() {
+                // The next request would end the job at an obstacle, of which no operator could read.
+                if let Some(job) = step.job
+                    && console::is_unread()
+                {
+                    let watch = request::JobWatch { job: job.id }.into();
+                    let watched = self.ask_until_done(&watch, ANSWER_TIMEOUT, None, &mut |_| {
+                        if ctrl_c.has_come() {
+                            ctrl_c.end_process();
+                        }
+                    });
+                    std::process::exit(watched.is_err().into());
+                }
                 return bar.show(step);
             }
             bar.clear();
