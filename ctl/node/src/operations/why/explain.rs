@@ -186,6 +186,7 @@ impl Case {
         let may_take_over = verdict.is_ok();
         let mut reason = verdict.unwrap_or_else(|why| why.text);
         let name = &volume.name;
+        let status = self.own(volume, node).and_then(|own| own.status.as_ref());
         match promote {
             PromoteWord::Works if self.copies_differ(volume) => {
                 reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
@@ -193,6 +194,10 @@ impl Case {
             PromoteWord::Works => reason += &format!("; `blkrepl promote {name}` there loses nothing"),
             PromoteWord::NeedsForce if self.own(volume, node).is_some_and(OwnReplica::is_blank) => {
                 reason += "; its files are new, and hold nothing";
+            }
+            PromoteWord::NeedsForce if status.is_some_and(|status| status.report.inconsistent) => {
+                reason +=
+                    "; a resync into it has not ended, so it is no whole copy: prefer any other replica";
             }
             // Do not suggest `--force` while the volume is served, or is about to be.
             PromoteWord::NeedsForce if self.scene.forecast().server(volume.id).is_none() => {
