@@ -152,7 +152,7 @@ impl<'m> Survey<'m> {
             former: rule.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string),
             keep: next.keep.to_string(),
             count: next.count,
-            time: next.since.saturating_add(GRACE_S),
+            time: next.since.saturating_add(next.grace_s.max(GRACE_S)),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Decides which backups a rule gives up. Pure.
 //!
 //! A rule touches only the backups of its owner. It spares the head of each branch, and whatever a rival of the live
-//! branch may need. A changed rule removes what the former one kept only after a day, or with an operator's consent.
+//! branch may need. A changed rule removes what the former one kept only after a grace, or with an operator's consent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +127,17 @@ impl<'m> Pool<'m> {
         Self { all, live, whole, spared, is_settled }
     }
 
+    /// How long a rule by hand that was first used at `now` waits. It may be that of a second script, so the script
+    /// with the `former` rule has to get its next turn, which it may take a little late.
+    fn grace_by_hand(&self, former: Option<&Retention>, now: u64) -> u64 {
+        let Some(former) = former else { return GRACE_S };
+        let times = self.all.iter().rev().map(|backup| backup.time()).filter(|time| *time <= now);
+        // Two gaps, because the newest backup may be the second script's.
+        let times = Vec::from_iter(times.take(3));
+        let interval = times.windows(2).map(|two| two[0].abs_diff(two[1])).fold(former.interval(), u64::max);
+        if interval <= GRACE_S + GRACE_S / 4 { GRACE_S } else { interval.saturating_add(interval / 4) }
+    }
+
     /// A backup of a closed branch, or one that lacks a volume or is damaged, takes the place of no better one.
     fn kept(&self, keep: Option<&Retention>, now: u64) -> BTreeSet<PointId> {
         let Some(keep) = keep else { return self.all.iter().map(|backup| backup.id()).collect() };
@@ -169,19 +180,24 @@ impl Pruning {
         if let Some(keep) = terms.keep.as_ref().filter(|keep| former.as_ref() != Some(keep)) {
             let announced = recorded.and_then(|it| it.next.as_ref()).filter(|next| next.keep == *keep);
             let since = announced.map_or(now, |next| next.since.min(now));
+            let grace_s = match announced {
+                Some(next) => next.grace_s.max(GRACE_S),
+                None if terms.owner == Owner::Hand => pool.grace_by_hand(former.as_ref(), now),
+                None => GRACE_S,
+            };
             let formerly = pool.kept(former.as_ref(), now);
             let waiting =
                 pool.all.iter().filter(|it| formerly.contains(&it.id()) && !kept.contains(&it.id()));
             let waiting = Vec::from_iter(waiting.map(|backup| backup.time()));
             // A change that removes nothing now may do so after the next backup.
             let has_earlier = recorded.is_some() || terms.owner == Owner::Hand && pool.all.len() > 1;
-            let has_grace = (has_earlier || !waiting.is_empty()) && now - since < GRACE_S;
+            let has_grace = (has_earlier || !waiting.is_empty()) && now - since < grace_s;
             if !terms.has_consent(recorded, now) && (has_grace || !pool.is_settled) {
                 rule.keep.clone_from(former);
                 kept.extend(formerly);
                 if pool.is_settled {
-                    rule.next = Some(NextRule { keep: keep.clone(), since, count: waiting.len() });
-                    pruning.grace_end = (!waiting.is_empty()).then(|| since.saturating_add(GRACE_S));
+                    rule.next = Some(NextRule { keep: keep.clone(), since, grace_s, count: waiting.len() });
+                    pruning.grace_end = (!waiting.is_empty()).then(|| since.saturating_add(grace_s));
                     pruning.waiting = waiting;
                 }
             }
@@ -206,6 +222,17 @@ impl Pruning {
         };
         manifest.images.iter().any(differs)
             || !self.stays.is_empty() && self.rule.iter().any(|rule| !manifest.rules.contains(rule))
+    }
+
+    /// The length of the files that go with the removed and the waiting backups.
+    pub fn freed_bytes(&self, manifest: &Manifest) -> u64 {
+        let mut next = manifest.clone();
+        self.apply(&mut next);
+        let waiting = BTreeSet::from_iter(&self.waiting);
+        for image in next.images.iter_mut().filter(|image| self.stays.contains_key(&image.id)) {
+            image.kept &= !waiting.contains(&image.time);
+        }
+        next.unneeded().iter().map(|image| image.file_bytes).fold(0, u64::saturating_add)
     }
 
     /// Lets the backups expire that go, and records the rule.

@@ -104,6 +104,9 @@ pub(crate) struct NextRule {
     pub(crate) keep: Retention,
     /// When it was first used, in seconds since 1970.
     pub(crate) since: u64,
+    /// How long it waits from then on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) grace_s: u64,
     /// The number of backups that it removes.
     pub(crate) count: usize,
 }

@@ -195,6 +195,24 @@ fn the_rule_of_a_machine_that_has_gone_back_waits_for_its_grace_after_the_fork_i
 }
 
 #[test]
+fn a_second_script_waits_until_the_first_has_had_its_next_turn() {
+    // The first script runs weekly, whatever its rule counts.
+    for first in ["8x1w", "8x1d"] {
+        let Some((_top, mut rig)) = Rig::new("backup_second_script", 1 << 20) else { return };
+        rig.keep = Some(first);
+        for _week in 0..4 {
+            rig.now += 7 * DAY - HOUR;
+            rig.back_up();
+        }
+        let keep = "1x1d".parse().ok();
+        let terms = Terms { owner: Owner::Hand, keep, consent: None, every_s: None, has_plan: false };
+        let after = |days| prune(&mut rig.open(), &terms, &[rig.evidence()], rig.now + days * DAY).unwrap();
+        assert_eq!(after(1).freed_bytes(rig.read().manifest()), 0, "the newest backup rests on the others");
+        assert_eq!([2, 8, 10].map(|days| after(days).removed.len()), [0, 0, 3], "{first}");
+    }
+}
+
+#[test]
 fn a_plan_takes_over_no_backup_that_a_timer_of_an_earlier_release_has_made_beside_it() {
     let Some((_top, mut rig)) = Rig::new("backup_old_timer", 1 << 20) else { return };
     rig.format = Format::Second;

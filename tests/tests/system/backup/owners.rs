@@ -173,6 +173,10 @@ fn the_first_rule_gives_notice_and_the_file_of_a_removed_backup_stands_for_no_ot
             ensure!(text(&told["text"]).contains("a timer with another --every") == is_told, "{told}");
         }
 
+        must("volume create wal --size 1MiB")?;
+        let told = must("backup vol0,wal --to DIR --every 12h")?;
+        ensure!(text(&told["text"]).contains("or other volumes"), "{told}");
+
         // A directory whose newest backup is lost together with the manifest has gone back in time.
         let newest = must("backup vol0 --to DIR")?;
         let lost = ["", ".json", ".sums"].map(|ending| format!("{}{ending}", file_of(&newest)));

@@ -86,14 +86,14 @@ pub(super) fn find_volumes<'s>(
 }
 
 /// Says which backups a changed rule removes when its grace ends; `None` if there are none.
-fn grace_words(pruning: &Pruning) -> Option<String> {
+fn grace_words(pruning: &Pruning, list: fn(&[String]) -> String) -> Option<String> {
     let times = Vec::from_iter(pruning.waiting.iter().map(|time| when::shown(*time)));
     Some(format!(
         "THE CHANGED RULE REMOVES {} of the backups after {}: those of {}. The former --keep keeps them, and --yes \
          removes them now",
         times.len(),
         when::shown(pruning.grace_end?),
-        listed(&times)
+        list(&times)
     ))
 }
 
@@ -118,10 +118,14 @@ pub(super) fn preview(
     }
     let pruning = Pruning::of(&directory.listing(), terms, &evidence, when::now());
     let times = Vec::from_iter(pruning.removed.iter().map(|time| when::shown(*time)));
-    let removed = format!("{removes} {} of the backups: those of {}", times.len(), listed(&times));
-    let lines =
-        Vec::from_iter((!times.is_empty()).then_some(removed).into_iter().chain(grace_words(&pruning)));
-    Ok((!lines.is_empty()).then(|| lines.join("\n")))
+    let removed = format!("{removes} {} of the backups: those of {}", times.len(), times.join(", "));
+    let waiting = grace_words(&pruning, |times| times.join(", "));
+    let lines = Vec::from_iter((!times.is_empty()).then_some(removed).into_iter().chain(waiting));
+    let freed = match pruning.freed_bytes(directory.manifest()) {
+        0 => "That frees NO ROOM yet, because the other backups rest on their files".into(),
+        length => format!("That frees {}", bytes(length)),
+    };
+    Ok((!lines.is_empty()).then(|| format!("{}\n{freed}", lines.join("\n"))))
 }
 
 impl<'a> Job<'a> {
@@ -209,7 +213,7 @@ impl<'a> Job<'a> {
         }
         let pruning =
             pruning.context("the backup is complete, but pruning is not; the next backup goes on with it")?;
-        taken.text.extend(grace_words(&pruning).map(|words| format!("\n{words}")));
+        taken.text.extend(grace_words(&pruning, listed).map(|words| format!("\n{words}")));
         taken.waiting = pruning.waiting;
         Ok(())
     }

@@ -11,7 +11,7 @@ use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, time};
-use blkrepl_backup::{Backup, Directory, Format, Options, Owner, Surroundings, Survey, Terms, Wish};
+use blkrepl_backup::{Backup, Directory, Format, Image, Options, Owner, Surroundings, Survey, Terms, Wish};
 use blkrepl_host::args::any_path;
 use blkrepl_host::console;
 use blkrepl_host::remote_place::check_local;
@@ -267,15 +267,26 @@ impl TakeArgs {
         Ok(())
     }
 
-    /// A line for the first run of a timer whose interval has changed. Its rule leaves the earlier backups alone.
+    /// A line for the first run of a timer or script whose interval or volumes have changed. Its rule leaves the
+    /// earlier backups alone.
     fn left_behind(&self, job: &Job<'_>, directory: &Directory) -> Option<String> {
-        let manifest = directory.manifest();
-        let own = manifest.images.iter().filter(|image| image.kept && image.volume_id == job.volumes[0].id);
-        let count = own.filter(|image| matches!(image.owner, Some(Owner::Timer(_)))).count();
-        (self.every.is_some() && count > 0 && !manifest.has_owner(&job.owner)).then(|| {
+        let terms = job.terms.as_ref()?;
+        let is_meant = |image: &Image| job.volumes.iter().any(|volume| volume.id == image.volume_id);
+        let mut alike = directory.listing().backups;
+        alike.retain(|backup| {
+            let owner = backup.0[0].owner.as_ref();
+            let are_timers = self.every.is_some() && matches!(owner, Some(Owner::Timer(_)));
+            backup.0.iter().any(is_meant) && (are_timers || owner == Some(&terms.owner))
+        });
+        let is_own = |backup: &Backup<'_>| {
+            backup.0.len() == job.volumes.len() && backup.0.iter().all(|it| is_meant(it) && terms.owns(it))
+        };
+        let what = if self.every.is_some() { "timer with another --every or" } else { "command with" };
+        (!alike.is_empty() && !alike.iter().any(is_own)).then(|| {
             format!(
-                "\n{count} backups are of a timer with another --every. If that timer has ended, they stay until \
-                 `blkrepl backup delete`"
+                "\n{} backups are of a {what} other volumes. If that has ended, they stay until \
+                 `blkrepl backup delete`",
+                alike.len()
             )
         })
     }
