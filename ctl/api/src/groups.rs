@@ -58,6 +58,15 @@ impl<'a> Groups<'a> {
         Some(format!("blkrepl backup plan {plan} --volumes {},{volume}", self.plans.get(plan)?.join(",")))
     }
 
+    /// The command that moves the plan with this target to a volume, and the one volume that the plan covers now.
+    pub(crate) fn move_command(&self, place: &str, volume: &str) -> Option<(String, &'a str)> {
+        let plan = self.by_place.get(place)?.iter().find_map(|(_, target)| target.plan.as_deref())?;
+        let [old] = self.plans.get(plan)?[..] else { return None };
+        let has_service = self.service_of(old).or(self.service_of(volume)).is_some();
+        (!has_service && old != volume)
+            .then(|| (format!("blkrepl backup plan {plan} --volumes {volume}"), old))
+    }
+
     /// The command that makes a new plan for the service of the volume `name`, or else for these `volumes`.
     pub(crate) fn plan_command(&self, name: &str, volumes: &[&str]) -> String {
         let user = self.service_of(name);

@@ -73,9 +73,15 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
     let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name));
     let new_plan = groups.plan_command(name, group);
-    let same_plan = match lost.get(&Guard::Backups).and_then(|had| had.former.as_ref()) {
-        Some(Former::Plan(settings)) => new_plan.clone() + &plans::flags(settings),
-        _ => new_plan.clone(),
+    let settings = match lost.get(&Guard::Backups).and_then(|had| had.former.as_ref()) {
+        Some(Former::Plan(settings)) => Some(settings),
+        _ => None,
+    };
+    let moved = settings.and_then(|it| groups.move_command(&it.to, name));
+    let moved = if group.len() == 1 && join.is_none() { moved } else { None };
+    let same_plan = match &moved {
+        Some((command, _)) => command.clone(),
+        None => new_plan.clone() + &settings.map(|it| plans::flags(it)).unwrap_or_default(),
     };
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
         (Guard::Backups | Guard::Group, _) => join.as_ref().unwrap_or(&same_plan).clone(),
@@ -101,7 +107,12 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let all = Vec::from_iter(lost.iter().map(words)).join(", ");
     let text = format!("volume {name} has lost what protected its data: {all}");
     let commands = BTreeSet::from_iter(lost.iter().map(|one| format!("`{}`", command(one))));
-    let advice = format!("set that up again: {}", Vec::from_iter(commands).join(", "));
+    let mut advice = format!("set that up again: {}", Vec::from_iter(commands).join(", "));
+    advice.extend(moved.map(|(_, old)| {
+        format!(
+            "; that takes the plan from volume {old}, so make a new plan instead if {old} still needs backups"
+        )
+    }));
     (!lost.is_empty()).then_some((K::ProtectionLost, text, advice))
 }
 
@@ -172,7 +183,7 @@ fn rule_changed(name: &str, target: &TargetStatus) -> Option<Found> {
             "`blkrepl backup plan {plan} --keep {former}` keeps them, and `blkrepl backup plan {plan} --yes` removes \
              them now"
         ),
-        None => format!("to keep them, give the timer or script --keep {former} again"),
+        None => format!("the next run with --keep {former} keeps them, and one with --yes removes them now"),
     };
     Some((K::BackupRuleChanged, text, advice))
 }
@@ -336,6 +347,21 @@ mod tests {
         assert!(advice(&status).contains("`blkrepl backup plan v00-new --volumes v00,v01 --to DIR`"));
         status.volumes[0].lost_protection.insert(Guard::Group, String::from("v00").into());
         assert!(advice(&status).ends_with(": `blkrepl backup plan v00 --volumes v02,v00`"));
+    }
+
+    #[test]
+    fn the_advice_after_a_swap_of_names_moves_the_plan() {
+        let mut status = cluster(2);
+        protect(&mut status.volumes[1]);
+        let target = &mut status.volumes[1].backup.as_mut().unwrap().targets[0];
+        target.plan = Some("v00".into());
+        let settings = plans::PlanSettings { to: target.place.clone(), ..Default::default() };
+        let had = Had { words: String::new(), former: Some(Former::Plan(settings.into())) };
+        status.volumes[0].lost_protection.insert(Guard::Backups, had);
+        let advice = lost(&Groups::of(&status), &status.volumes[0]).unwrap().2;
+        assert!(
+            advice.contains("`blkrepl backup plan v00 --volumes v00`; that takes the plan from volume v01")
+        );
     }
 
     #[test]

@@ -149,9 +149,7 @@ impl World {
         if other.era > source.era || !source.is_source {
             return;
         }
-        if follows {
-            other.ancestry.forget_restores();
-        }
+        other.ancestry.forget_restores();
         other.is_source = !follows;
         other.content = source.content;
         other.far_backups = source.ancestry.latest(source.lineage);
@@ -177,6 +175,7 @@ impl World {
             self.machines[at].content
         };
         let machine = &mut self.machines[at];
+        machine.ancestry.forget_restores();
         machine.is_source = true;
         machine.content = content;
         machine.era += 1;

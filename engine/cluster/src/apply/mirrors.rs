@@ -104,11 +104,11 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
         mark_volumes(state, &name, &old, next, &change);
     }
-    if let Some(next) = next.as_ref().filter(|next| old.role == Role::Promoting && next.role == Role::Source)
-    {
+    let promoted = next.as_ref().filter(|next| old.role == Role::Promoting && next.role == Role::Source);
+    if let Some(next) = promoted {
         super::protection::follow_promotion(state, next);
     }
-    if matches!(change, Change::Follow { .. }) {
+    if promoted.is_some() || matches!(change, Change::Follow { .. }) {
         for id in old.owned() {
             state.ancestry.get_mut(&id).into_iter().for_each(Ancestry::forget_restores);
         }

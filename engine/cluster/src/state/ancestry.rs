@@ -113,7 +113,7 @@ impl Ancestry {
         self.directories.drain(..self.directories.len().saturating_sub(TARGETS_MAX));
     }
 
-    /// The volume's site follows the far site of its mirror, and so gives up what it has restored.
+    /// The far site of its mirror overwrites the volume, or has done so. That gives up what this site has restored.
     pub fn forget_restores(&mut self) {
         self.directories.iter_mut().for_each(|known| known.restored = None);
     }
@@ -131,10 +131,14 @@ impl Ancestry {
     /// The last backup that the volume goes on from, in each of the directories that were used last.
     #[must_use]
     pub fn latest(&self, lineage: LineageId) -> Vec<PointId> {
-        let known = self.directories.iter().rev().filter(|known| known.lineage == lineage).take(TOLD_MAX);
-        known
-            .filter_map(|known| known.restored.as_ref().map_or(&known.made, |it| &it.heads).last().copied())
-            .collect()
+        let known = self.directories.iter().rev().filter(|known| known.lineage == lineage);
+        let last = |known: &InDirectory| {
+            let restored = known.restored.as_ref().and_then(|it| it.heads.last().copied());
+            // A backup may have begun just before the restore.
+            let made = known.made.last().copied().filter(|made| Some(*made) != restored);
+            restored.into_iter().chain(made)
+        };
+        known.flat_map(last).take(TOLD_MAX).collect()
     }
 
     /// The restore from this directory that no backup has followed.

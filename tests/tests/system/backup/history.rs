@@ -141,3 +141,25 @@ fn a_name_goes_to_another_volume_only_if_the_cluster_knows_both() {
         Ok(())
     });
 }
+
+#[test]
+fn a_restore_does_not_pass_over_an_image_that_an_older_manifest_lacks() {
+    with_backups("backup_unlisted", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let run = |dir: &Path, line: &str| finish(command(cluster, "n1", dir, line));
+        let manifests = ["manifest.json", "manifest-copy.json"];
+        run(dir, "backup vol0 --to DIR")?.ok()?;
+        let old = fs::read(dir.join(manifests[0]))?;
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.touch(cluster)?;
+        let newer = json(command(cluster, "n1", dir, "backup vol0 --to DIR"))?;
+        manifests.iter().try_for_each(|name| fs::write(dir.join(name), &old))?;
+        let line = format!("restore --from DIR --at {} --as copy", file_of(&newer));
+        refused(&run(dir, &line)?, &["is not in the manifest"])?;
+        let told = run(dir, "restore --from DIR --as copy --dry-run")?.ok()?;
+        ensure!(told.stderr.contains("is not in the manifest"), "{}", told.text());
+        manifests.iter().try_for_each(|name| fs::remove_file(dir.join(name)))?;
+        run(dir, &line)?.ok()?;
+        check_volume(cluster, "copy", &model.content)
+    });
+}

@@ -159,7 +159,8 @@ pub(super) fn namesakes(backups: &[Backup<'_>]) -> BTreeMap<String, String> {
     let mut newest = BTreeMap::new();
     let mut notes = BTreeMap::new();
     for image in backups.iter().rev().flat_map(|backup| backup.0) {
-        if !newest.entry(&image.volume).or_insert(image).is_same_volume(image) {
+        let newest = newest.entry(&image.volume).or_insert(image);
+        if !newest.is_same_volume(image) && newest.branch() != image.branch() {
             let name = &image.volume;
             let time = when::shown(image.time);
             let note =

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_backup::{Backup, History, Image, are_kin};
+use blkrepl_backup::{Backup, Directory, History, Image, are_kin};
 use blkrepl_host::console;
 use blkrepl_transfer::member_id;
 
@@ -34,11 +34,12 @@ impl RestoreArgs {
     pub(super) fn choose<'m>(
         &self,
         invocation: &Invocation,
-        history: &History<'m>,
+        directory: &'m Directory,
         all: &[Backup<'m>],
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
-        let mut backup = self.backup(history, all, &volumes)?;
+        let mut backup = self.backup(&History::of(directory.manifest()), all, &volumes)?;
+        self.check_unlisted(directory, &volumes, backup)?;
         self.check_not_foreign(invocation, all, backup)?;
         if self.at.is_some_and(|at| at.is_file && at.time != backup.time()) {
             console::err(format_args!(
@@ -80,6 +81,27 @@ impl RestoreArgs {
 
     fn allows(&self, backup: &Backup<'_>) -> bool {
         self.at.is_none_or(|at| backup.time() == at.time || backup.time() < at.time && !self.exactly)
+    }
+
+    /// Tells of an image that the manifest lacks, and that would be a better choice than `backup`. Fails if `--at`
+    /// names its file. An older manifest may have been copied over the directory.
+    fn check_unlisted(&self, directory: &Directory, volumes: &[String], backup: Backup<'_>) -> Result<()> {
+        let time_of = |file: &String| {
+            let is_meant =
+                file.split_once('@').is_some_and(|(volume, _)| volumes.iter().any(|it| it == volume));
+            file.parse().ok().map(|Until(time)| time).filter(|time| is_meant && *time > backup.time())
+        };
+        let unlisted = directory.strangers().into_iter().filter_map(|file| Some((time_of(&file)?, file)));
+        let best = unlisted.filter(|(time, _)| self.at.is_none_or(|at| *time <= at.time)).max();
+        let Some((time, file)) = best else { return Ok(()) };
+        let text = format!(
+            "{file} is newer than the backup of {}, but is not in the manifest. To restore it, copy all files except \
+             manifest*.json to an empty directory, and restore from there",
+            when::shown(backup.time())
+        );
+        ensure!(!self.at.is_some_and(|at| at.is_file && at.time == time), RefusalKind::NotFound.with(text));
+        console::err(text);
+        Ok(())
     }
 
     /// Fails if the newest `backup` is another cluster's, while a volume of this cluster has backups under its name.

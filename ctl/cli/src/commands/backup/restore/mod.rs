@@ -23,7 +23,7 @@ use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::time::span;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, request};
-use blkrepl_backup::{Backup, Damage, Directory, History, Image, ImageReader, Listing, Loss};
+use blkrepl_backup::{Backup, Damage, Directory, Image, ImageReader, Listing, Loss};
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{Progress, Run, member_id};
@@ -159,7 +159,7 @@ impl RestoreArgs {
         if !problems.is_empty() {
             tell(Some(directory));
         }
-        let (backup, chosen) = self.choose(invocation, &History::of(directory.manifest()), &all)?;
+        let (backup, chosen) = self.choose(invocation, directory, &all)?;
         let _hold = directory.hold(&Vec::from_iter(chosen.iter().map(|(image, _)| *image)))?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
