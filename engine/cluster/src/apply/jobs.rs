@@ -36,6 +36,10 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
             state.duties.entry(node).or_insert(Duty::Drained);
             state.jobs.emptied.insert(node);
         }
+        JobOp::Outages(mut all) => {
+            all.retain(|(node, _)| state.nodes.contains_key(node));
+            state.jobs.outages = all;
+        }
     }
     Ok(())
 }
@@ -123,6 +127,7 @@ pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
 pub(super) fn follow_removal(state: &mut ClusterState, node: NodeId) {
     state.jobs.emptied.remove(&node);
     state.jobs.forget_drain(node);
+    state.jobs.outages.retain(|(of, _)| *of != node);
     state.jobs.emptied_pools.retain(|(of, _)| *of != node);
     state.jobs.end(|job| job.order.task.node() == Some(node), &End::Done);
     let end = End::Cancelled(format!("because {} was removed", state.node_label(node)));

@@ -17,10 +17,12 @@ pub(super) fn follow(
 ) {
     let Some(volume) = state.volumes.get(&id) else { return };
     let mut wish = state.wish(volume).into_owned();
+    let mut joined = Vec::new();
     if let Some((old, replacement)) = before {
+        joined.extend(volume.in_sync.iter().map(|it| it.node).filter(|node| old.member(*node).is_none()));
         follow_additions(state, &mut wish, old, volume);
         for gone in old.nodes().filter(|node| volume.replica(*node).is_none()) {
-            follow_removal(state, &mut wish, volume, gone, replacement);
+            follow_removal(state, &mut wish, (old, volume), gone, replacement);
         }
     }
     // A replica that an operator has added counts once it is in sync. If it stands in for a lost one, the number stays.
@@ -29,6 +31,7 @@ pub(super) fn follow(
         wish.copies += more;
         wish.added += more;
     }
+    state.jobs.outages.retain(|(node, _)| !joined.contains(node));
     set(state, id, wish);
 }
 
@@ -44,6 +47,7 @@ fn follow_additions(state: &ClusterState, wish: &mut Wish, old: &VolumeRecord, v
     let by_the_cluster = state.replacement(volume).map(|replacement| replacement.to);
     for node in volume.nodes().filter(|node| old.replica(*node).is_none()) {
         let withdrawn = wish.withdrawn.take();
+        wish.discarded = None;
         let is_put_back = withdrawn == Some(node);
         if Some(node) == by_the_cluster || old.replicas.len() < wish.copies && !is_put_back {
             continue;
@@ -62,14 +66,19 @@ fn follow_additions(state: &ClusterState, wish: &mut Wish, old: &VolumeRecord, v
 fn follow_removal(
     state: &ClusterState,
     wish: &mut Wish,
-    volume: &VolumeRecord,
+    (old, volume): (&VolumeRecord, &VolumeRecord),
     gone: NodeId,
     replacement: Option<Replacement>,
 ) {
     wish.withdrawn = None;
+    wish.discarded = None;
     match replacement {
         None => {
             let removal = state.jobs.removals().map(|(_, removal)| removal).find(|it| it.node == gone);
+            if removal.is_none() && state.would_rebuild(old, gone) {
+                wish.discarded = Some(gone);
+                return;
+            }
             let keeps_copies = removal.is_some_and(|removal| state.keeps_copies_without(volume, removal));
             if !keeps_copies && wish.copies > volume.replicas.len() {
                 wish.copies -= 1;

@@ -45,6 +45,13 @@ pub enum Condition {
     Away,
 }
 
+impl Condition {
+    /// True if it is away or has failed.
+    pub(super) fn is_down(&self) -> bool {
+        matches!(self, Self::Away | Self::Failed(_))
+    }
+}
+
 /// What the nodes say of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeFacts {

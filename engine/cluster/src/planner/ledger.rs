@@ -12,6 +12,9 @@ use crate::state::jobs::Heir;
 use crate::state::pools::{Backing, Location};
 use crate::state::{ClusterState, Duty, NodeKind, VolumeRecord};
 
+/// A place with less than this share left is nearly full, as health has it by default.
+const NEARLY_FULL: f64 = 0.1;
+
 /// The bytes of a place that stay free for the volumes that are there already: a twentieth, but at most 1 GiB.
 #[must_use]
 pub fn reserve(size: u64) -> u64 {
@@ -110,10 +113,14 @@ impl Account {
         self.free < size.whole.min(reserve(self.size)).into()
     }
 
-    /// True if a replica of this size would take promised room, and leave less of this place free than of `other`.
+    /// True if a replica of this size would take promised room, and leave less of this place free than of `other`. Also
+    /// true if it would nearly fill a place that other files have made the tighter one.
     pub(super) fn would_be_worse_than(&self, other: &Self, size: Size) -> bool {
         let left = (self.free - i128::from(size.data)) as f64 / self.size as f64;
+        let unpromised = (self.unpromised - i128::from(size.whole)) as f64 / self.size as f64;
         self.unpromised < size.whole.into() && left < other.free as f64 / other.size as f64
+            || (0.0..NEARLY_FULL).contains(&unpromised)
+                && unpromised < other.unpromised as f64 / other.size as f64
     }
 
     /// True if a replica of this size could not be written in full, and no operator has allowed that.

@@ -1,4 +1,5 @@
-//! What the planner remembers between two decisions. A new leader begins without it, and so restarts all times.
+//! What the planner remembers between two decisions. A new leader begins without it, apart from the
+//! [outages](crate::jobs::Jobs::outages) that its predecessors have recorded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const BAR: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 /// A replica that has made no progress for so long counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The least time by which an outage on record grows, in seconds.
+const OUTAGE_STEP_MIN_S: u64 = 5;
 /// A failure is forgotten when its pause has been over for so long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -69,38 +72,61 @@ struct Stall {
     unserved: Duration,
     /// Its node was barred for it.
     is_blamed: bool,
+    /// An operator has removed it.
+    is_discarded: bool,
     seen: Duration,
     /// The best figures so far. A resync that begins again and again does not beat them.
     most_done: u64,
     least_lacking: u64,
 }
 
+impl Stall {
+    fn new(now: Duration) -> Self {
+        Self {
+            length: Duration::ZERO,
+            unserved: Duration::ZERO,
+            is_blamed: false,
+            is_discarded: false,
+            seen: now,
+            most_done: 0,
+            least_lacking: u64::MAX,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory {
     stalls: BTreeMap<(VolumeId, NodeId), Stall>,
     setbacks: BTreeMap<Subject, Setback>,
+    /// The outages on record are taken in.
+    has_observed: bool,
 }
 
 impl Memory {
     /// All replicas are in sync, so the next outage gets its full time.
     pub(super) fn forget_stalls(&mut self) {
         self.stalls.clear();
+        self.has_observed = true;
     }
 
     /// Takes new facts in. Only the replicas in them keep their times.
     pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
         let before = std::mem::take(&mut self.stalls);
+        let is_first = !std::mem::replace(&mut self.has_observed, true);
         for (&id, volume) in &facts.volumes {
+            // The time since its removal counts, as that of a replica that waits.
+            let discarded = state.volumes.get(&id).and_then(|it| it.wish.as_ref()?.discarded);
+            if let Some(node) = discarded {
+                let old = before.get(&(id, node)).filter(|old| old.is_discarded);
+                let length = old.map_or(Duration::ZERO, |old| old.length + now.saturating_sub(old.seen));
+                self.stalls.insert((id, node), Stall { length, is_discarded: true, ..Stall::new(now) });
+            }
             for (&node, condition) in volume.replicas.iter().filter(|(_, it)| **it != Condition::InSync) {
-                let new = Stall {
-                    length: Duration::ZERO,
-                    unserved: Duration::ZERO,
-                    is_blamed: false,
-                    seen: now,
-                    most_done: 0,
-                    least_lacking: u64::MAX,
-                };
-                let old = before.get(&(id, node)).copied().unwrap_or(new);
+                let new = Stall::new(now);
+                let recorded = if is_first && condition.is_down() { state.jobs.outage(node) } else { 0 };
+                let inherited = Stall { length: Duration::from_secs(recorded), ..new };
+                let old =
+                    before.get(&(id, node)).copied().filter(|old| !old.is_discarded).unwrap_or(inherited);
                 let passed = now.saturating_sub(old.seen);
                 let longer = old.length + passed;
                 let stall = match *condition {
@@ -128,6 +154,36 @@ impl Memory {
             };
             exists && now < setback.until + FORGET_TIMEOUT
         });
+    }
+
+    /// The outages that the next leader has to know, if those on record are out of date. So an election postpones a
+    /// rebuild by at most an eighth of its time.
+    pub(super) fn outages(&self, state: &ClusterState, facts: &Facts) -> Option<Vec<(NodeId, u64)>> {
+        // For each node: its shortest stall, and the shortest and the longest restore-after time.
+        let mut down = BTreeMap::<NodeId, (u64, u64, u64)>::new();
+        for (&(id, node), stall) in &self.stalls {
+            let condition = facts.volumes.get(&id).and_then(|volume| volume.replicas.get(&node));
+            if let Some(rebuild) = state.pools.rebuilds.get(&id)
+                && condition.is_some_and(Condition::is_down)
+            {
+                let (length, shortest, longest) = down.entry(node).or_insert((u64::MAX, u64::MAX, 0));
+                *length = stall.length.as_secs().min(*length);
+                *shortest = rebuild.after_s.min(*shortest);
+                *longest = rebuild.after_s.max(*longest);
+            }
+        }
+        let rounded = down.into_iter().map(|(node, (length, shortest, longest))| {
+            // Beyond the shortest time, the steps grow, so that a long outage costs few commits.
+            let step = (shortest.max(state.jobs.outage(node)) / 8).max(OUTAGE_STEP_MIN_S);
+            let length = length.min(longest);
+            let recorded = state.jobs.outage(node);
+            (
+                node,
+                if (recorded..recorded.saturating_add(step)).contains(&length) { recorded } else { length },
+            )
+        });
+        let all = Vec::from_iter(rounded.filter(|(_, length)| *length > 0));
+        (all != state.jobs.outages).then_some(all)
     }
 
     /// For how long a replica has made no progress; `None` if it is in sync, or nothing is known of it.

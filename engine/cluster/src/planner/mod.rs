@@ -52,6 +52,7 @@ use self::repair::Inspector;
 use self::round::Round;
 pub use self::step::{Addition, Decision, Failure, Purpose, Step, Wait};
 use self::verdict::Verdict;
+use crate::level::Level;
 use crate::state::ClusterState;
 use crate::state::jobs::{Awaited, End, Job, JobOp, Progress, Task};
 
@@ -139,6 +140,9 @@ impl Planner {
             self.jobs.entry(job.id).or_insert_with(new).advance(&mut round, job);
         }
         let Round { mut decision, lacks, watched, .. } = round;
+        if !self.is_guest && state.level >= Level::JOBS {
+            decision.reports.extend(self.memory.outages(state, facts).map(JobOp::Outages));
+        }
         let has_work = !decision.steps.is_empty() || lacks != Needs::default();
         decision.pause = if has_work {
             Some(Duration::ZERO)

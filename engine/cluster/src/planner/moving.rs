@@ -82,7 +82,13 @@ impl<'a> Round<'a> {
             match stand {
                 _ if !counts => {}
                 Stand::Awaits(node) if self.condition(volume, *node) == Some(&Condition::Away) => {
-                    let text = format!("{}, or drain it to give that copy up", self.words(volume, stand));
+                    let is_new = volume.replica(*node).is_some_and(|replica| replica.last_member.is_none());
+                    let how = if is_new { "drain" } else { "empty" };
+                    let text = format!(
+                        "{}, or give that copy up with `blkrepl node {how} {}`",
+                        self.words(volume, stand),
+                        state.node_label(*node)
+                    );
                     stands.push((volume, Stand::Held(RefusalKind::NotInSync.with(text).into())));
                 }
                 _ => stands.push((volume, stand.clone())),

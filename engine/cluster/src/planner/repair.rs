@@ -29,6 +29,8 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Without `--restore-after`, a new replica that makes no progress is given up after this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
+/// A script that has removed a lost replica gets so long to add the next one.
+const OWN_CHOICE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Finds the volumes that differ from their wishes in a way that the cluster mends by itself.
 pub(super) struct Inspector<'a> {
@@ -219,6 +221,15 @@ impl Round<'_> {
             });
         }
         if volume.replicas.len() < copies {
+            let waited =
+                self.state.wish(volume).discarded.and_then(|node| self.memory.stall(volume.id, node));
+            if waited
+                .zip(self.restore_after(volume))
+                .is_some_and(|(it, after)| it < after.min(OWN_CHOICE_TIMEOUT))
+            {
+                let text = "the cluster adds its missing copy within a minute, unless an operator does";
+                return Some(Stand::Held(Obstacle { refusal: Refusal::failed(text), may_pass: true }));
+            }
             return Some(self.add(volume, &[Purpose::Missing]));
         }
         let is_bound = |node: &NodeId| {
@@ -274,7 +285,7 @@ impl Round<'_> {
         let pool = pool_for(state, volume, purpose);
         let size = Size::of(volume, self.facts);
         let mut failures = self.memory.failures(volume.id, self.now);
-        if let (Some(node), Purpose::Missing) = (wish.withdrawn, purpose) {
+        if let (Some(node), Purpose::Missing) = (wish.shunned(), purpose) {
             failures.entry(node).or_default().bar = Some(Refusal::failed(format!(
                 "an operator has removed the replica on {}; `blkrepl volume set {} --copies {}` allows that node again",
                 state.node_label(node),
@@ -354,11 +365,18 @@ impl Round<'_> {
         if self.may_lose(volume, from) {
             return self.remove(volume, from, discards);
         }
-        match lost.first() {
+        // The job that empties a dead node cannot begin its own move before this one has ended.
+        let is_given_up = |node: &NodeId| {
+            *node != from
+                && volume.member(*node).is_none()
+                && self.state.jobs.emptied.contains(node)
+                && self.condition(volume, *node).is_some_and(Condition::is_down)
+        };
+        match lost.first().copied().or_else(|| volume.nodes().find(is_given_up)) {
             // Below this level, the removal of a third replica would not end the rebuild.
             _ if is_rebuild && self.state.level < Level::JOBS => self.remove(volume, to, false),
             // The new replica stands in for that one.
-            Some(&lost) => self.remove(volume, lost, false),
+            Some(lost) => self.remove(volume, lost, false),
             None => self.await_other(volume, &[from]),
         }
     }

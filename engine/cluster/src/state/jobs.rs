@@ -251,11 +251,20 @@ pub struct Jobs {
     pub emptied_pools: BTreeSet<(NodeId, String)>,
     /// The nodes that have not restarted since their drain, in the order of the drains, each with the drain's time.
     pub drained: Vec<(NodeId, u64)>,
+    /// For how many seconds, at least, the replicas on a node have been away or failed. A new leader counts on from
+    /// there. A node leaves this list when one of its replicas gets in sync.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outages: Vec<(NodeId, u64)>,
 }
 
 impl Jobs {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The seconds of a node's outage that are on record.
+    pub(crate) fn outage(&self, node: NodeId) -> u64 {
+        self.outages.iter().find(|(other, _)| *other == node).map_or(0, |(_, seconds)| *seconds)
     }
 
     /// The jobs that have not ended, apart from clones.
@@ -424,4 +433,6 @@ pub enum JobOp {
     End(u64, End),
     /// Drains a node, and keeps new replicas away from it.
     Close(NodeId),
+    /// Replaces [`Jobs::outages`].
+    Outages(Vec<(NodeId, u64)>),
 }

@@ -30,6 +30,10 @@ pub struct Wish {
     /// missing copy there. If the operator adds a replica next, the wish is as it was before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<NodeId>,
+    /// The node of a lost replica that an operator has removed from a volume that is rebuilt, until the replicas change
+    /// again. The number of copies has stayed, and the cluster adds the missing one on another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discarded: Option<NodeId>,
     /// Nobody has stated this wish. It follows from the replicas of a volume that an earlier release has made, so the
     /// cluster may have chosen its `nodes`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -40,6 +44,12 @@ pub struct Wish {
 }
 
 impl Wish {
+    /// The node that gets no missing copy, because an operator has removed its replica.
+    #[must_use]
+    pub fn shunned(&self) -> Option<NodeId> {
+        self.withdrawn.or(self.discarded)
+    }
+
     /// Checks the number of copies.
     pub(crate) fn check(&self) -> Result<(), Refused> {
         let wrong = || Refused::Invalid(format!("a volume has 1 to {REPLICAS_MAX} copies"));
@@ -94,6 +104,16 @@ impl ClusterState {
                 || self.pools.rebuilds.contains_key(&volume.id)
                 || wish.is_default && self.staying_data_nodes(removal.node) >= wish.copies
         })
+    }
+
+    /// True if the replica on `node` is out of sync, and the cluster would rebuild it. Its removal then calls no copy
+    /// off.
+    #[must_use]
+    pub fn would_rebuild(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        volume.wish.as_ref().is_some_and(|wish| wish.added == 0 && wish.copies >= volume.replicas.len())
+            && self.pools.rebuilds.contains_key(&volume.id)
+            && volume.member(node).is_none()
+            && volume.replica(node).is_some_and(|replica| replica.last_member.is_some())
     }
 
     /// The number of data nodes that may have replicas when this one is gone.

@@ -177,7 +177,7 @@ impl World {
             "L3",
             format_args!("{name} still replaces a replica"),
         )?;
-        let is_home = |node: &NodeId| wish.withdrawn != Some(*node);
+        let is_home = |node: &NodeId| wish.shunned() != Some(*node);
         let has_home = volume.nodes().all(|node| self.homes(volume, pool_like(node)).iter().any(is_home));
         let is_right =
             volume.replicas.len() == wish.copies || volume.replicas.len() < wish.copies && !has_home;

@@ -556,3 +556,31 @@ fn a_lost_node_that_has_come_back_is_not_removed_when_it_reboots() {
     b.run(300);
     assert!(b.volume().replica(node(1)).is_some());
 }
+
+#[test]
+fn two_nodes_are_emptied_although_one_dies_during_the_move_from_the_other() {
+    let mut b = Bench::new("aaaa", [(8, vec![0, 1])]);
+    b.begin(Task::EmptyNode { node: node(0), into: None });
+    b.run(1);
+    assert!(b.volume().relocation.is_some());
+    b.ill.insert(node(1), Condition::Away);
+    b.begin(Task::EmptyNode { node: node(1), into: None });
+    b.run(120);
+    assert_eq!((b.members(), b.volume().replicas.len()), (vec![2, 3], 2));
+    assert_eq!(b.c.state.jobs.running().count(), 0);
+}
+
+#[test]
+fn a_rebalance_does_not_fill_a_place_that_other_files_have_made_tight() {
+    let b = Bench::new("aaa", [(32, vec![0, 1]), (32, vec![0, 1])]);
+    for (free, moves) in [(40, 0), (400, 1)] {
+        let mut rooms = b.facts().rooms.unwrap();
+        for (at, size, free, promised) in [(0, 150, 150, 64), (1, 150, 150, 64), (2, 600, free, 0)] {
+            let room =
+                Room { size: size * MIB, free: free * MIB, promised: promised * MIB, file_system: None };
+            rooms.insert(node(at), vec![(None, Ok(room))]);
+        }
+        let outlook = foresee(&b.c.state, &Task::Rebalance { only_primaries: false }, &b.facts(), &rooms);
+        assert_eq!(outlook.unwrap().moves.len().min(1), moves);
+    }
+}

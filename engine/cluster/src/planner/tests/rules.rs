@@ -139,3 +139,47 @@ fn l7_a_dry_run_warns_of_the_layout_that_the_job_leaves() {
     assert_eq!(b.carry_out(task.clone()), told.moves.len());
     assert_eq!(b.foresee(&task).warnings, told.warnings);
 }
+
+#[test]
+fn l3_changes_of_the_leader_do_not_restart_the_time_of_a_loss() {
+    let mut b = after_a_loss("aaa");
+    b.restore_after(400);
+    for _term in 0..3 {
+        b.planner = Planner::default();
+        b.run(120);
+        assert_eq!(b.added, []);
+    }
+    b.planner = Planner::default();
+    b.run(120);
+    assert_eq!(b.members(), [0, 2]);
+}
+
+#[test]
+fn a_node_that_was_in_sync_again_gets_its_full_time_from_the_next_leader() {
+    let mut b = after_a_loss("aaa");
+    b.restore_after(400);
+    b.run(390);
+    b.ill.clear();
+    b.run(1);
+    b.ill.insert(node(1), Condition::Away);
+    b.planner = Planner::default();
+    b.run(390);
+    assert_eq!(b.added, []);
+}
+
+#[test]
+fn l4_the_removal_of_a_lost_replica_does_not_call_its_rebuild_off() {
+    for (own_choice, members) in [(None, [0, 2]), (Some(1), [0, 1]), (Some(3), [0, 3])] {
+        let mut b = after_a_loss("aaaa");
+        b.restore_after(3600);
+        b.run(100);
+        b.c.must(ClusterOp::RemoveReplica { volume: V, expected_epoch: b.volume().epoch, node: node(1) });
+        b.ill.clear();
+        b.run(30);
+        if let Some(at) = own_choice {
+            b.c.must(ClusterOp::AddReplica { volume: V, expected_epoch: b.volume().epoch, node: node(at) });
+        }
+        b.run(90);
+        assert_eq!((b.members(), b.volume().replicas.len()), (members.into(), 2));
+    }
+}
