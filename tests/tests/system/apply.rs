@@ -101,6 +101,11 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         let odd =
             format!("{plain}\n[volume.odd]\nsize = '1MiB'\nreplicas = ['n1']\nstorage.n1 = '/dev/null'\n");
         refused(&apply(&odd, "--dry-run")?, &["/dev/null", "nothing was changed"])?;
+        let wider =
+            plain.replace("replicas = [\"n1\"]", "replicas = [\"n1\", \"n2\"]\nstorage.n2 = '/dev/null'");
+        refused(&apply(&wider, "--dry-run")?, &["/dev/null"])?;
+        let typo = "[volume.\"scratch.1\"]\nsize = '1028KiB'\ncopies = 1\npool = 'typo'\n";
+        refused(&apply(typo, "--dry-run")?, &["no pool is named 'typo'"])?;
         let again = report(&plain, "--delete")?;
         ensure!(again["changes"] == json!([]) && again["applied"] == false, "{again}");
 

@@ -252,7 +252,7 @@ requests! {
     Clients {} -> Vec<ClientView>, Look(Nowhere), AnyNode, Operators;
     ClientSet { client, role } -> Done, Change, FullNode, Operators;
     ClientRemove { client } -> Done, Change, FullNode, Operators;
-    VolumeResize { volume, size } -> Done, Change, FullNode, Provisioners;
+    VolumeResize { volume, size, unfinished: _ } -> Done, Change, FullNode, Provisioners;
     SnapshotSpace { volume, size, dry_run } -> Done, Change, FullNode, Provisioners;
     SnapshotLimit { volume, size, dry_run } -> Done, Change, FullNode, Provisioners;
     Verify { volume, repair, from, restart, max_age_s } -> VerifyView, Change, FullNode, Operators;
@@ -305,7 +305,8 @@ requests! {
     JobReport { job, state, text, percent } -> JobView, Inspect, FullNode, Operators;
     NodeDrain { node, force } -> Done, Change, FullNode, Operators;
     NodeUndrain { node } -> Done, Change, FullNode, Operators;
-    ReplicaAdd { volume, on, overwrite, as_file, copy_differing, pool, disk } -> Done, Change, FullNode, Operators;
+    ReplicaAdd { volume, on, overwrite, as_file, copy_differing, pool, disk, dry_run }
+        -> Done, Change, FullNode, Operators;
     ReplicaRemove { volume, on, dry_run, discard_differing } -> Done, Change, FullNode, Operators;
     VolumeDelete { volume, lost, keep_pinned, dry_run } -> Done, Change, FullNode, Provisioners;
 }

@@ -224,6 +224,9 @@ pub struct VolumeResize {
     pub volume: String,
     /// The volume's new size in bytes.
     pub size: u64,
+    /// The source of an unfinished fill, if the command that fills the volume asks. Needs feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfinished: Option<PointId>,
 }
 
 /// Start comparing the copies of a volume. The answer does not wait for the result.
@@ -459,6 +462,10 @@ pub struct ReplicaAdd {
     #[arg(long, value_name = "NODE:PATH", conflicts_with_all = ["as_file", "pool"])]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<NodePath>,
+    /// Only check that the node can take the replica. Needs feature level 13.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
 }
 
 /// Take a replica out of a volume.

@@ -124,7 +124,7 @@ impl Storage {
             let mut nodes = self.admin.partial_status(&[])?.nodes;
             nodes.retain(|node| volume.replicas.contains(&node.name));
             check_fits(&nodes, size)?;
-            self.change(VolumeResize { volume: self.naming(&volume), size })?;
+            self.change(VolumeResize { volume: self.naming(&volume), size, unfinished: None })?;
         }
         Ok(size)
     }

@@ -196,7 +196,7 @@ routes! { |r, cluster, ops, historian, runner|
     Clients => Ok(ClientView::all(&cluster.state())),
     ClientSet => certificates::set_role(ops, r).await,
     ClientRemove => certificates::remove_client(ops, r.client.clone()).await,
-    VolumeResize => resize::resize(ops, &r.volume, r.size).await,
+    VolumeResize => resize::resize(ops, r).await,
     SnapshotSpace => snapshot_space::set(ops, r).await,
     SnapshotLimit => snapshot_space::set_limit(ops, r).await,
     Verify => verify::begin(ops, r.clone()).await,

@@ -60,8 +60,13 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
             change(state, index, volume, expected_epoch, |s, v| force(s, v, to, lineage, fork_epoch))
         }
         ClusterOp::Resize { volume, expected_epoch, size, prepared } => {
-            change(state, index, volume, expected_epoch, |_, v| {
-                v.check_finished().and_then(|()| resize(v, size, &prepared))
+            change(state, index, volume, expected_epoch, |s, v| {
+                // A restore enlarges the volume that it has renewed.
+                let is_blank = v.unfinished().is_some_and(|fill| fill.before.is_none() && fill.job.is_none());
+                if !is_blank || s.level < Level::BRANCHES {
+                    v.check_finished()?;
+                }
+                resize(v, size, &prepared)
             })
         }
         ClusterOp::ChangeSettings { volume, expected_epoch, settings } => {

@@ -112,3 +112,23 @@ fn the_newest_backup_of_a_lost_volume_outlasts_the_restore_of_an_older_one() {
         findings(cluster, &[]).map(drop)
     });
 }
+
+#[test]
+fn a_lost_volume_grows_to_the_size_of_its_backup() {
+    with_backups("backup_lost_small", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let run = |cluster: &Cluster, line: &str| finish(command(cluster, "n1", &top.join("db"), line));
+        cluster.must("volume create large --size 2MiB")?;
+        let mut model = Model::blank("large", 2 * MIB, 1);
+        model.change(cluster, &[(MIB, MIB)], &[])?;
+        run(cluster, "backup large --to DIR")?.ok()?;
+        cluster.kill_at_once(&["n1".into(), "n2".into()])?;
+        for node in cluster.data_nodes()? {
+            fs::remove_file(node.data.context("no data file")?)?;
+            cluster.restart(&node.name)?;
+        }
+        wait_for("the restore", SYNC_LIMIT, || {
+            run(cluster, "restore --from DIR --as vol0 --in-place --lost")?.ok()
+        })?;
+        check_volume(cluster, "vol0", &model.content)
+    });
+}

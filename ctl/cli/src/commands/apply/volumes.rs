@@ -65,10 +65,14 @@ pub(super) fn create(draft: &mut Draft<'_>) {
     }
 }
 
-/// Has the nodes judge the new volumes of a dry run, because only they know their disks. The real run does without,
-/// since it would examine each disk twice.
+/// True if the nodes are to judge new replicas, because only they know their disks. The real run does without, since
+/// it would examine each disk twice.
+fn may_try(draft: &Draft<'_>) -> bool {
+    draft.options.is_dry_run && draft.present.status.feature_level >= u32::from(Level::JOBS)
+}
+
 fn try_creations(draft: &mut Draft<'_>) {
-    if !draft.options.is_dry_run || draft.present.status.feature_level < u32::from(Level::JOBS) {
+    if !may_try(draft) {
         return;
     }
     for step in &draft.plan.steps {
@@ -168,10 +172,20 @@ fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
         draft.places.wrong(&["volume", name, "replicas"], why);
     }
     let (pool, disk) = location(volume, on);
-    let volume = name.to_owned();
-    let on = on.to_owned();
-    let request =
-        ReplicaAdd { volume, on, overwrite: false, as_file: false, copy_differing: false, pool, disk };
+    let request = ReplicaAdd {
+        volume: name.into(),
+        on: on.into(),
+        overwrite: false,
+        as_file: false,
+        copy_differing: false,
+        pool,
+        disk,
+        dry_run: false,
+    };
+    let has_its_places = draft.target.pools == draft.present.setup.pools;
+    if may_try(draft) && has_its_places && draft.present.setup.volumes.contains_key(name) {
+        draft.plan.trials.push(ReplicaAdd { dry_run: true, ..request.clone() }.into());
+    }
     draft.step(Step::OnVolume(name.into(), request.into()));
 }
 
@@ -199,7 +213,7 @@ pub(super) fn change(draft: &mut Draft<'_>) {
         if new.size > old.size {
             draft.step(Step::OnVolume(
                 name.clone(),
-                VolumeResize { volume: name.clone(), size: new.size }.into(),
+                VolumeResize { volume: name.clone(), size: new.size, unfinished: None }.into(),
             ));
         }
         snapshot_space::plan(draft, name, old, new);
@@ -273,7 +287,12 @@ fn move_replicas(
     if let Some(wanted) =
         new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all || pool.is_some())
     {
-        pool.iter().for_each(|pool| pools::check_not_emptied(draft, name, pool));
+        if let Some(pool) = &pool {
+            if !draft.target.pools.contains_key(pool) {
+                draft.places.wrong(&["volume", name, "pool"], format!("no pool is named '{pool}'"));
+            }
+            pools::check_not_emptied(draft, name, pool);
+        }
         change_copies(draft, name, wanted, pool, old.replicas.len());
     }
     let mut after = BTreeMap::new();

@@ -35,7 +35,10 @@ impl VolumeResizeArgs {
                 invocation.volume(&self.volume)?.size.saturating_add(more)
             }
         };
-        invocation.change_volume(&self.volume, &request::VolumeResize { volume: self.volume.clone(), size })
+        invocation.change_volume(
+            &self.volume,
+            &request::VolumeResize { volume: self.volume.clone(), size, unfinished: None },
+        )
     }
 }
 

@@ -330,9 +330,9 @@ impl Site for NodeSite {
     }
 
     async fn grow(&self, volume: usize, size: u64) -> Result<()> {
-        self.run(
-            |ops, volumes| async move { finish(|| resize::advance(&ops, &volumes[volume].name, size)).await },
-        )
+        self.run(|ops, volumes| async move {
+            finish(|| resize::advance(&ops, &volumes[volume].name, size, None)).await
+        })
         .await
     }
 

@@ -54,7 +54,16 @@ pub(crate) struct Placing<'a> {
 
 /// Adds a replica. Repeated calls report its progress until it is in sync.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<Done, Refusal> {
-    let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing, ref pool, ref disk } = *request;
+    let ReplicaAdd {
+        ref volume,
+        ref on,
+        overwrite,
+        as_file,
+        copy_differing,
+        ref pool,
+        ref disk,
+        dry_run: is_dry,
+    } = *request;
     let named = Named { disk: disk.as_ref(), pool: pool.as_deref() };
     let placing = Placing { overwrite, as_file, named, is_own_work: false, leaves_pool: false };
     let state = ops.state();
@@ -83,7 +92,34 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<D
             state.node_label(on)
         )));
     }
+    if is_dry {
+        return try_on(ops, &state, record, on, placing).await;
+    }
     add_on(ops, &state, record, on, placing).await
+}
+
+/// Says what [`add_on`] would do.
+async fn try_on(
+    ops: &Arc<Operations>,
+    state: &ClusterState,
+    record: &VolumeRecord,
+    on: NodeId,
+    placing: Placing<'_>,
+) -> Result<Done, Refusal> {
+    let name = &record.name;
+    let on_name = state.node_label(on);
+    if record.replica(on).is_some() {
+        return Ok(dry_run(
+            &ops.cluster,
+            record,
+            format!("volume {name} has a replica on {on_name} already"),
+        ));
+    }
+    let (location, warning) = examine(&ops.cluster, state, record, on, placing).await?;
+    room::release(&ops.cluster, &[on], name).await;
+    ops.cluster.judge(Purpose::Missing.command(state, record, on, location))?;
+    let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
+    Ok(dry_run(&ops.cluster, record, format!("volume {name} would get a replica on {on_name}{warning}")))
 }
 
 /// Adds the replica unless it exists, and says how far it is.
@@ -266,9 +302,17 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Re
     Ok(done)
 }
 
-/// A remark if the removal of a replica also calls off a copy that the cluster would have made.
+/// A remark about a copy that the cluster would have made without the removal of a replica.
 fn lowered_wish(state: &ClusterState, record: &VolumeRecord, on: NodeId) -> String {
     let (Some(wish), Some(_)) = (&record.wish, record.replica(on)) else { return String::new() };
+    if state.replacement(record).is_none() && state.would_rebuild(record, on) {
+        return format!(
+            ". Unless you add a replica within a minute, the cluster makes up for it on another node; `blkrepl volume \
+             set {} --copies {}` calls that off",
+            record.name,
+            wish.copies - 1
+        );
+    }
     let left = record.replicas.len() - 1;
     let is_replaced = state.pools.rebuilds.contains_key(&record.id) || !wish.nodes.contains(&on);
     let is_due = wish.copies > record.replicas.len()

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::VolumeResize;
 use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::PointId;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Location;
 use blkrepl_cluster::{ClusterOp, Level, Prepared, VolumeRecord};
@@ -51,7 +53,8 @@ struct Answers<'a> {
 }
 
 /// `volume resize`.
-pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
+pub(crate) async fn resize(ops: &Arc<Operations>, request: &VolumeResize) -> Result<Done, Refusal> {
+    let VolumeResize { volume: ref name, size, unfinished } = *request;
     let state = ops.state();
     let record = find_volume(&state, name)?;
     let standby = state.mirror_of(record.id).filter(|(_, mirror)| mirror.role.is_standby());
@@ -65,11 +68,16 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
     if size != record.geometry.size() {
         check_open(&state, record)?;
     }
-    advance(ops, name, size).await
+    advance(ops, name, size, unfinished).await
 }
 
-/// Takes the next step toward a volume of `size` bytes.
-pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
+/// Takes the next step toward a volume of `size` bytes. Only the command of an `unfinished` fill enlarges its volume.
+pub(crate) async fn advance(
+    ops: &Arc<Operations>,
+    name: &str,
+    size: u64,
+    unfinished: Option<PointId>,
+) -> Result<Done, Refusal> {
     let state = ops.state();
     let record = find_volume(&state, name)?;
     let id = record.id;
@@ -87,7 +95,9 @@ pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Res
         ops.cluster.check_current().await?;
         return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
-    record.check_finished()?;
+    if record.unfinished().map(|fill| fill.source) != unfinished {
+        record.check_finished()?;
+    }
     ops.cluster.check_quorum().await?;
     super::room::claim_for(&ops.cluster, record, size, 0).await?;
     Answers::gather(&ops.cluster, record, size, ResizeStep::Look).await.judge(ResizeStep::Look)?;

@@ -17,7 +17,7 @@ use blkrepl_api::recovery::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, retry, when};
-use blkrepl_backup::Ranges;
+use blkrepl_backup::{History, Ranges};
 use blkrepl_cluster::fill::Fill;
 use blkrepl_cluster::{Level, Refused, User};
 use blkrepl_host::console;
@@ -178,7 +178,11 @@ impl Restore<'_> {
         let is_twin = || {
             let evidence =
                 evidence::on_record(self.invocation, status, &[volume], self.directory, self.interrupt)?;
-            anyhow::Ok(evidence.iter().any(|it| it.is_of(image)))
+            // A backup from before the mirror does not name the twin, but lies in its history.
+            let history = History::of(self.directory.manifest());
+            anyhow::Ok(
+                evidence.iter().any(|it| it.is_of(image) || history.line(&history.course(it)).has(image)),
+            )
         };
         let is_meant = same.is_some()
             || is_named
@@ -189,7 +193,13 @@ impl Restore<'_> {
         ensure!(is_meant, Refusal::invalid(other));
         let small =
             format!("{name} is too small; first type `blkrepl volume resize {name} --size {}`", image.size);
-        ensure!(volume.size >= image.size, Refusal::invalid(small));
+        ensure!(volume.size >= image.size || !keeps_content(status, volume), Refusal::invalid(small));
+        if *name != part.name && status.volume(&part.name).is_some() {
+            console::err(format_args!(
+                "this backup is of the volume that is NOW NAMED {name}; for the present {0}, add --as {0}",
+                part.name
+            ));
+        }
         part.name.clone_from(name);
         Ok(volume)
     }
@@ -289,9 +299,10 @@ impl Restore<'_> {
         services: &mut Vec<String>,
     ) -> Result<Vec<Ranges>> {
         let lost = Vec::from_iter(parts.iter().zip(volumes).filter(|(_, volume)| is_lost(status, volume)));
+        let known = self.directory.listing().problems;
         for (part, _) in &lost {
             // What is left of the replicas may be better than a damaged backup.
-            if self.args.lost {
+            if self.args.lost || known.contains_key(&*part.image.file) {
                 let mut count =
                     counter(self.job, format!("checking the backup of {}", part.name), &part.reader);
                 let see = |run| {
@@ -313,6 +324,13 @@ impl Restore<'_> {
             if !keeps_content(status, volume) {
                 let earlier = self.invocation.volume(&volume.name)?.fill.map(|fill| fill.source);
                 self.record(volume, earlier, Some(self.fill_of(part, false)))?;
+                if volume.size < part.image.size {
+                    let unfinished = Some(self.source(part.image).0);
+                    let size = part.image.size;
+                    self.finish(
+                        &request::VolumeResize { volume: volume.name.clone(), size, unfinished }.into(),
+                    )?;
+                }
                 continue;
             }
             // The snapshot of a run that was cut short has the content from before that run.
@@ -354,11 +372,12 @@ impl Restore<'_> {
         // What a killed run has written must not vanish after it was found equal.
         let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
         writer.flush()?;
-        let mut comparer = Comparer::open(self.invocation, &export, volume.size, self.interrupt)?;
+        let size = volume.size.max(part.image.size);
+        let mut comparer = Comparer::open(self.invocation, &export, size, self.interrupt)?;
         let mut differing = Vec::new();
         let mut copied = Vec::new();
         // A snapshot keeps whole chunks, and its store is usually laid out for less than a quarter of the volume.
-        let chunk = blkrepl_snapshots::chunk_len_for(volume.size / 4);
+        let chunk = blkrepl_snapshots::chunk_len_for(size / 4);
         let mut count = counter(self.job, format!("comparing {name} with the backup"), &part.reader);
         let mut filled = 0;
         let present = comparer.data_bytes();
@@ -375,7 +394,7 @@ impl Restore<'_> {
             })
         };
         part.loss = part.reader.read(self.args.despite_damage, &mut compare).map_err(advised)?;
-        compare(Run::Zeroes { offset: part.image.size, len: volume.size - part.image.size })?;
+        compare(Run::Zeroes { offset: part.image.size, len: size - part.image.size })?;
         self.job.tell("makes room for the present content");
         let points = patiently(self.interrupt, || points_of(self.invocation, name))?;
         let lacking =
@@ -428,7 +447,7 @@ impl Restore<'_> {
                 "{} in place: {} of {} had changed",
                 part.name,
                 bytes(differing.bytes()),
-                bytes(volume.size)
+                bytes(volume.size.max(size))
             ));
         }
         if parts.iter().any(|part| part.loss.is_some()) {

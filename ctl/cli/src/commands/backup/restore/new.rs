@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::recovery::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointKind};
 use blkrepl_api::{NodeKind, Refusal, RefusalKind, StatusView, request};
@@ -89,6 +90,8 @@ impl Restore<'_> {
         if volume.unfinished().is_some() || is_own && self.args.placement.if_missing {
             return Ok(volume.unfinished().is_some());
         }
+        let lost = format!("volume {name} exists, but has lost all its copies; --in-place fills it again");
+        ensure!(!is_lost(status, volume), RefusalKind::Exists.with(lost));
         let rest = match missing {
             _ if is_own => ". To finish a restore that was cut short, add --if-missing".into(),
             [] => String::new(),
@@ -167,7 +170,8 @@ impl Restore<'_> {
             wanted.size = found.size;
             return Ok(());
         }
-        let resize = request::VolumeResize { volume: found.name.clone(), size: wanted.size };
+        let resize =
+            request::VolumeResize { volume: found.name.clone(), size: wanted.size, unfinished: None };
         Ok(self.invocation.ask_until_done(&resize.into(), ANSWER_TIMEOUT, None, &mut |_| ()).map(drop)?)
     }
 

@@ -54,7 +54,7 @@ pub(super) fn apply(
     let mark = begin(target, &points, &base, &covered)?;
     let mut write = || -> Result<()> {
         if invocation.volume(volume)?.size < header.size {
-            let resize = request::VolumeResize { volume: volume.into(), size: header.size };
+            let resize = request::VolumeResize { volume: volume.into(), size: header.size, unfinished: None };
             invocation.finish(&resize.into(), ANSWER_TIMEOUT, Some(volume))?;
             writer.follow_resize();
         }
