@@ -71,6 +71,7 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
         state.pools.given_up.remove(node);
         state.jobs.emptied_pools.remove(&(*node, name.into()));
     }
+    super::wishes::follow_new_pool(state, name, nodes);
     Ok(())
 }
 
@@ -105,6 +106,7 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
         }
         !pools.is_empty()
     });
+    super::wishes::follow_removed_pool(state, name);
     Ok(())
 }
 

@@ -72,9 +72,18 @@ fn follow_removal(
 ) {
     wish.withdrawn = None;
     wish.discarded = None;
+    let removal = state.jobs.removals().map(|(_, removal)| removal).find(|it| it.node == gone);
     match replacement {
+        // An operator has removed a third replica. That ends the replacement, and the new replica stands in.
+        Some(Replacement { from, to, .. })
+            if ![from, to].contains(&gone) && removal.is_none() && old.member(gone).is_some() =>
+        {
+            wish.discarded = Some(gone);
+            if wish.nodes.remove(&gone) {
+                wish.nodes.insert(to);
+            }
+        }
         None => {
-            let removal = state.jobs.removals().map(|(_, removal)| removal).find(|it| it.node == gone);
             if removal.is_none() && state.would_rebuild(old, gone) {
                 wish.discarded = Some(gone);
                 return;
@@ -111,6 +120,34 @@ pub(super) fn follow_nodes(state: &mut ClusterState) {
         (volume.id, Wish { nodes: state.wish_of_layout(volume).nodes, ..state.wish(volume).into_owned() })
     });
     for (id, wish) in Vec::from_iter(changed) {
+        set(state, id, wish);
+    }
+}
+
+/// Runs after these nodes have got a pool. A volume that was put into the only pool of its nodes stays in that pool.
+/// Otherwise neither an export nor a backup could tell where it belongs.
+pub(super) fn follow_new_pool(state: &mut ClusterState, name: &str, nodes: &[NodeId]) {
+    let bound = state.volumes.values().filter_map(|volume| {
+        let wish = volume.wish.as_ref().filter(|it| it.pool.is_none() && it.nodes.len() < it.copies)?;
+        let pool = state.shared_pool(volume).filter(|pool| *pool != name)?;
+        let has_choice = volume.nodes().any(|node| nodes.contains(&node));
+        has_choice.then(|| (volume.id, Wish { pool: Some(pool.into()), ..wish.clone() }))
+    });
+    for (id, wish) in Vec::from_iter(bound) {
+        set(state, id, wish);
+    }
+}
+
+/// Runs after some nodes have lost a pool. No volume stays bound to a pool that no node has.
+pub(super) fn follow_removed_pool(state: &mut ClusterState, name: &str) {
+    if state.pools.by_node.values().any(|pools| pools.contains_key(name)) {
+        return;
+    }
+    let freed = state.volumes.values().filter_map(|volume| {
+        let wish = volume.wish.as_ref().filter(|wish| wish.pool.as_deref() == Some(name))?;
+        Some((volume.id, Wish { pool: state.shared_pool(volume).map(Into::into), ..wish.clone() }))
+    });
+    for (id, wish) in Vec::from_iter(freed) {
         set(state, id, wish);
     }
 }

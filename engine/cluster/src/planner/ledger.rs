@@ -39,7 +39,7 @@ pub(super) fn inheritance<'s>(
     };
     state.volumes.values().filter(is_due).map(move |volume| {
         let used = Vec::from_iter(volume.nodes().filter_map(|node| state.pool_of(volume, node)));
-        let pool = state.pools.choose((heir.node, ""), heir.pool.as_deref(), &used).ok().flatten();
+        let pool = state.choose_pool((heir.node, ""), heir.pool.as_deref(), &used).ok().flatten();
         (volume, if heir.as_file { None } else { pool.map(|(pool, _)| pool.as_str()) })
     })
 }

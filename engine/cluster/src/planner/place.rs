@@ -214,7 +214,7 @@ fn candidate<'a>(
         PoolChoice::Directory => (None, &[][..]),
         PoolChoice::Like { used, .. } => (used.iter().copied().find(is_open), &used[..]),
     };
-    let chosen = state.pools.choose((node, name), named, used);
+    let chosen = state.choose_pool((node, name), named, used);
     let pool =
         chosen.map_err(|why| -> Reason<'a> { Box::new(|| why.into()) })?.map(|(pool, _)| pool.as_str());
     if pool.is_none() && matches!(demand.pool, PoolChoice::Like { needs_pool: true, .. }) {

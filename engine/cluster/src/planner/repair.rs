@@ -285,7 +285,7 @@ impl Round<'_> {
         let pool = pool_for(state, volume, purpose);
         let size = Size::of(volume, self.facts);
         let mut failures = self.memory.failures(volume.id, self.now);
-        if let (Some(node), Purpose::Missing) = (wish.shunned(), purpose) {
+        if let Some(node) = if purpose == Purpose::Missing { wish.shunned() } else { wish.discarded } {
             failures.entry(node).or_default().bar = Some(Refusal::failed(format!(
                 "an operator has removed the replica on {}; `blkrepl volume set {} --copies {}` allows that node again",
                 state.node_label(node),

@@ -286,35 +286,6 @@ impl Pools {
         self.limits.get(pool).copied().unwrap_or_default()
     }
 
-    /// The pool that takes a new replica on a node: the one that is `named`, else the first of those `used` by the
-    /// volume, else the only one. `None` if the node has no pool.
-    ///
-    /// # Errors
-    /// The node, which is called `label`, lacks the named pool, or has several that fit equally.
-    pub fn choose(
-        &self,
-        (node, label): (NodeId, &str),
-        named: Option<&str>,
-        used: &[&str],
-    ) -> Result<Option<(&String, &Backing)>, Refused> {
-        let own = self.by_node.get(&node);
-        let find = |name: &str| own?.get_key_value(name);
-        if let Some(pool) = named {
-            return find(pool).map(Some).ok_or_else(|| {
-                Refused::NotFound(format!(
-                    "{label} has no pool {pool}; see `blkrepl pool list`, and `blkrepl pool add --help`"
-                ))
-            });
-        }
-        match used.iter().find_map(|name| find(name)) {
-            None if self.of(node).count() > 1 => {
-                let names = Vec::from_iter(self.of(node).map(|(name, _)| name.as_str())).join(", ");
-                Err(Refused::Invalid(format!("{label} has the pools {names}; choose one with --pool")))
-            }
-            found => Ok(found.or_else(|| self.of(node).next())),
-        }
-    }
-
     /// The location of a replica.
     #[must_use]
     pub fn location(&self, volume: VolumeId, node: NodeId) -> Option<&Location> {

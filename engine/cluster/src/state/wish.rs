@@ -7,7 +7,7 @@ use blkrepl_core::types::{NodeId, REPLICAS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::jobs::Removal;
-use super::pools::{Location, Rebuild};
+use super::pools::{Backing, Location, Rebuild};
 use super::{ClusterState, NodeKind, VolumeRecord};
 use crate::refused::Refused;
 
@@ -30,8 +30,8 @@ pub struct Wish {
     /// missing copy there. If the operator adds a replica next, the wish is as it was before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<NodeId>,
-    /// The node of a lost replica that an operator has removed from a volume that is rebuilt, until the replicas change
-    /// again. The number of copies has stayed, and the cluster adds the missing one on another node.
+    /// As `withdrawn`, but the number of copies has stayed: the replica was lost and would have been rebuilt, or the
+    /// new replica of a replacement stands in for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded: Option<NodeId>,
     /// Nobody has stated this wish. It follows from the replicas of a volume that an earlier release has made, so the
@@ -120,6 +120,36 @@ impl ClusterState {
     fn staying_data_nodes(&self, leaving: NodeId) -> usize {
         let data = self.nodes.values().filter(|node| node.kind == NodeKind::Data && node.id != leaving);
         data.filter(|node| self.check_open(node.id, None).is_ok()).count()
+    }
+
+    /// The pool that takes a new replica on a node: the one that is `named`, else the first of those `used` by the
+    /// volume, else the only one, or the only one that was not emptied. `None` if the node has no pool.
+    ///
+    /// # Errors
+    /// The node, which is called `label`, lacks the named pool, or has several that fit equally.
+    pub fn choose_pool(
+        &self,
+        (node, label): (NodeId, &str),
+        named: Option<&str>,
+        used: &[&str],
+    ) -> Result<Option<(&String, &Backing)>, Refused> {
+        let own = || self.pools.of(node);
+        let find = |name: &str| own().find(|(pool, _)| *pool == name);
+        if let Some(pool) = named {
+            return find(pool).map(Some).ok_or_else(|| {
+                Refused::NotFound(format!(
+                    "{label} has no pool {pool}; see `blkrepl pool list`, and `blkrepl pool add --help`"
+                ))
+            });
+        }
+        let open = || own().filter(|(pool, _)| !self.jobs.has_emptied(node, pool));
+        match used.iter().find_map(|name| find(name)) {
+            None if own().count() > 1 && open().count() != 1 => {
+                let names = Vec::from_iter(own().map(|(name, _)| name.as_str())).join(", ");
+                Err(Refused::Invalid(format!("{label} has the pools {names}; choose one with --pool")))
+            }
+            found => Ok(found.or_else(|| open().next()).or_else(|| own().next())),
+        }
     }
 
     /// The pool in which a replica lies.

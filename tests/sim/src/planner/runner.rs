@@ -199,7 +199,7 @@ impl World {
         named: Option<&str>,
     ) -> Result<Option<String>, Refused> {
         let used = Vec::from_iter(volume.nodes().filter_map(|other| self.state.pool_of(volume, other)));
-        Ok(self.state.pools.choose((node, "it"), named, &used)?.map(|(name, _)| name.clone()))
+        Ok(self.state.choose_pool((node, "it"), named, &used)?.map(|(name, _)| name.clone()))
     }
 
     fn add(&mut self, volume: &VolumeRecord, new: &Addition) -> Result<Result<(), Failure>, Violation> {

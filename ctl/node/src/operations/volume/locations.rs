@@ -50,7 +50,7 @@ impl Named<'_> {
         let used = Vec::from_iter(
             volume.into_iter().flat_map(|id| state.pools.locations(id)).filter_map(Location::pool),
         );
-        let pool = state.pools.choose((node, &label), self.pool, &used)?;
+        let pool = state.choose_pool((node, &label), self.pool, &used)?;
         Ok(pool.map(|(name, backing)| Location::Pool { name: name.clone(), backing: backing.clone() }))
     }
 }

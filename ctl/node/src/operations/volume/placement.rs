@@ -34,7 +34,7 @@ impl Pending {
     fn book(&self, state: &ClusterState, ledger: &mut Ledger<'_>) {
         self.nodes.first().into_iter().for_each(|first| ledger.count_primary(*first));
         for &node in &self.nodes {
-            if let Ok(pool) = state.pools.choose((node, ""), self.pool.as_deref(), &[]) {
+            if let Ok(pool) = state.choose_pool((node, ""), self.pool.as_deref(), &[]) {
                 ledger.book(node, pool.map(|(name, _)| name.as_str()), self.size);
             }
         }

@@ -584,3 +584,37 @@ fn a_rebalance_does_not_fill_a_place_that_other_files_have_made_tight() {
         assert_eq!(outlook.unwrap().moves.len().min(1), moves);
     }
 }
+
+#[test]
+fn a_replica_that_an_operator_removes_during_a_move_does_not_come_back() {
+    let mut b = Bench::new("aaaaa", [(8, vec![0, 1, 2])]);
+    b.c.must(Purpose::Move(node(1)).command(&b.c.state, b.volume(), node(4), None));
+    b.take(Step::Remove { volume: V, node: node(2), discards_differing: false });
+    assert_eq!(b.c.state.wish(b.volume()).nodes, [0, 1, 4].map(node).into());
+    b.run(1);
+    let heir = Some(Heir { node: node(4), as_file: false, pool: None, disks: Vec::new() });
+    b.begin(Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir }));
+    b.run(60);
+    assert_eq!(b.members(), [0, 3, 4]);
+}
+
+#[test]
+fn a_volume_keeps_its_pool_when_a_second_one_comes_and_an_emptied_pool_is_no_choice() {
+    let mut b = Bench::new("aa", [(8, vec![0])]);
+    b.add_pool("old", &[1]);
+    b.wish(1, None);
+    b.c.must(Purpose::Move(node(0)).command(&b.c.state, b.volume(), node(1), location(Some("old".into()))));
+    b.run(10);
+    b.add_pool("new", &[0, 1]);
+    let wished = |b: &Bench| b.c.state.wish(b.volume()).pool.clone();
+    assert_eq!(wished(&b).as_deref(), Some("old"));
+    let chosen =
+        |b: &Bench| b.c.state.choose_pool((node(1), "it"), None, &[]).ok().flatten().map(|it| it.0.clone());
+    assert_eq!(chosen(&b), None);
+    b.begin(Task::EmptyPool { pool: "old".into(), nodes: [node(1)].into(), into: Some("new".into()) });
+    b.run(60);
+    assert_eq!(chosen(&b).as_deref(), Some("new"));
+    b.wish(1, Some("old"));
+    b.c.must(ClusterOp::Pool(PoolOp::Remove { name: "old".into(), nodes: vec![node(1)] }));
+    assert_eq!(wished(&b).as_deref(), Some("new"));
+}
