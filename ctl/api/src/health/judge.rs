@@ -377,9 +377,10 @@ impl Judge<'_> {
                 wish.copies,
                 waits(volume)
             );
+            let when = if volume.demoted { "the volume is promoted" } else { "a data node can take it" };
             let advice = format!(
-                "the cluster adds a copy as soon as a data node can take it; to do without, type `blkrepl volume set \
-                 {name} --copies {}`",
+                "the cluster adds a copy as soon as {when}; to do without, type `blkrepl volume set {name} --copies \
+                 {}`",
                 volume.replicas.len()
             );
             self.add(K::CopiesMissing, name, text, advice);
@@ -405,7 +406,15 @@ impl Judge<'_> {
         let rolls_back = volume.snapshots.as_ref().is_some_and(|snapshots| snapshots.rollback().is_some());
         if volume.demoted {
             let advice = format!("`blkrepl promote {name}` on a node in sync serves it again");
-            self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice);
+            self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice.clone());
+            // Without a primary, a dead replica stays in the in-sync set.
+            let is_down =
+                |node: &String| self.status.nodes.iter().any(|it| it.name == *node && !it.reachable);
+            for node in Vec::from_iter(volume.replicas.iter().map(|it| &it.node).filter(|it| is_down(it))) {
+                let text =
+                    format!("volume {name} lacks its copy on {node}, and nothing repairs a demoted volume");
+                self.add(K::Degraded, name, text, advice.clone()).node = Some(node.clone());
+            }
         } else if !volume.serving && !rolls_back {
             let note = volume.note.as_deref().unwrap_or("it has no primary");
             let advice = crate::recovery::way_back(self.status, &self.groups, volume)

@@ -313,9 +313,14 @@ impl Gathered<'_> {
             return None;
         }
         let Some(named) = v.primary else {
+            let runs = |node: &NodeId| {
+                self.answers.get(node).and_then(|it| it.of(v.id)).is_some_and(|own| own.failure.is_none())
+            };
+            let members = || v.in_sync.iter().map(|m| m.node);
+            let is_any_running = members().any(|node| runs(&node));
             return Some(format!(
                 "demoted by an operator: ask an in-sync node ({}) to promote {}",
-                self.names(v.in_sync.iter().map(|m| m.node)),
+                self.names(members().filter(|node| !is_any_running || runs(node))),
                 v.name
             ));
         };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{Refused, User, VolumeRecord};
+use blkrepl_cluster::{ClusterState, Refused, User, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
 use blkrepl_membership::cluster::{Cluster, calls};
@@ -70,7 +70,23 @@ pub(crate) async fn check_unused(
         let Some(host) = connected.first().map(String::as_str).or(now.holder()) else { return Ok(()) };
         let tries = if connected.is_empty() { leaving } else { closing };
         if !tries.again().await {
-            return Err(used_by(now, host));
+            let clone = if now.holder().is_none() { copied_by(&state, now) } else { None };
+            return Err(clone.unwrap_or_else(|| used_by(now, host)));
         }
     }
+}
+
+/// The refusal of a command that the cluster's own copy of a volume is in the way of.
+fn copied_by(state: &ClusterState, volume: &VolumeRecord) -> Option<Refusal> {
+    let id = volume.id.to_string();
+    let reads = |clone: &VolumeRecord| {
+        let job = clone.unfinished().and_then(|fill| fill.job.as_ref());
+        job.is_some_and(|job| job.volume == id && job.failure.is_none())
+    };
+    let (_, job) =
+        state.jobs.clones.iter().find(|(clone, _)| state.volumes.get(*clone).is_some_and(reads))?;
+    Some(RefusalKind::InUse.with(format!(
+        "job {0}, `{1}`, reads volume {2}; wait for it with `blkrepl job watch {0}`, or cancel it",
+        job.id, job.order.command, volume.name
+    )))
 }
