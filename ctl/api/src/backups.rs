@@ -4,6 +4,7 @@ mod series;
 
 use std::collections::BTreeMap;
 
+use blkrepl_cluster::Retention;
 use blkrepl_cluster::mirrors::Role;
 use blkrepl_cluster::state::ancestry::MirrorPart;
 pub use blkrepl_cluster::state::ancestry::{Deed, Restored};
@@ -236,8 +237,11 @@ impl TargetStatus {
     /// The status of one target on record, at the time `now`.
     pub fn of(place: String, plan: Option<String>, target: Target, is_suspended: bool, now: u64) -> Self {
         let Target { mut holding, failed, interval_s, .. } = target;
-        // The next run of the rule removes these backups, or the rule is no longer in use.
-        holding.removal.take_if(|removal| removal.time <= now);
+        // The first run after the grace removes these backups. If that run does not come, the rule is no longer in use.
+        holding.removal.take_if(|removal| {
+            let period = removal.keep.parse().map_or(0, |keep: Retention| keep.interval());
+            removal.time.saturating_add(interval_s.unwrap_or(period).saturating_mul(2)) <= now
+        });
         let dated = |time| DatedBackup { place: place.clone(), time, age_s: now.saturating_sub(time) };
         let last = holding.times.last().copied();
         let failed = if is_suspended { None } else { failed };

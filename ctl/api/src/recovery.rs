@@ -235,7 +235,16 @@ pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -
     let other =
         targets.iter().skip(1).min_by_key(|target| target.holding.is_local).and_then(|it| command(it));
     let other = other.map(|other| format!("; if that directory is lost too, {other}")).unwrap_or_default();
-    Some(format!("if no copy comes back, {}{other}", command(targets.first()?)?))
+    let newest = targets.first()?;
+    let far = newer_at_far_site(status, volume, newest.runs.last.as_ref()?.time);
+    let far = far.map(|far| format!("{far}. Or else ")).unwrap_or_default();
+    Some(format!("if no copy comes back, {far}{}{other}", command(newest)?))
+}
+
+/// Says how to use the far site's copy of a volume, if that is newer than a backup of this `time`.
+pub fn newer_at_far_site(status: &StatusView, volume: &VolumeView, time: u64) -> Option<String> {
+    let point = mirrored(status, &[volume]).filter(|point| point.is_elsewhere && point.time > time)?;
+    Some(format!("the far site has newer data, of {} ago: type `{}` there", span(point.age_s), point.command))
 }
 
 /// The answers of several as a table.

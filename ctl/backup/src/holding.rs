@@ -12,7 +12,15 @@ use crate::history::{Evidence, History, Line};
 use crate::keeping::Terms;
 use crate::labels::SERIAL_LEAP;
 use crate::listing::{Listing, Surroundings};
-use crate::manifest::{Backup, Image, Owner};
+use crate::manifest::{Backup, Image, Manifest, Owner};
+
+impl Manifest {
+    /// Whether this is an earlier state of the manifest that the cluster has on record as `known`.
+    pub fn is_behind(&self, known: &Holding) -> bool {
+        Holding { directory: Some(self.id.clone()), serial: Some(self.serial), ..Holding::default() }
+            .is_behind(known)
+    }
+}
 
 /// Tells of any volume what a directory holds of it.
 pub struct Survey<'m> {

@@ -272,6 +272,11 @@ impl Manifest {
         self.rules.iter().any(|rule| rule.owner == *owner && rule.volume_ids.contains(volume_id))
     }
 
+    /// Whether a rule of this owner waits for the end of its grace.
+    pub fn has_changed_rule(&self, owner: &Owner) -> bool {
+        self.rules.iter().any(|rule| rule.owner == *owner && rule.next.is_some())
+    }
+
     /// The owner of a backup by hand with this rule. The ids of its volumes are sorted.
     pub fn owner_by_hand(&self, keep: &Retention, volume_ids: &[String]) -> Owner {
         let script = Owner::Script(keep.clone());

@@ -13,7 +13,7 @@ use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
 use crate::time::{exact_span, span};
-use crate::{StatusView, VolumeView, plans, when};
+use crate::{StatusView, VolumeView, labels, plans, when};
 
 /// More volumes than this have shared a plan by a label, and not one instant.
 const GROUP_MAX: usize = 16;
@@ -73,15 +73,24 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
     let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name));
     let new_plan = groups.plan_command(name, group);
-    let settings = match lost.get(&Guard::Backups).and_then(|had| had.former.as_ref()) {
+    let former = lost.get(&Guard::Backups).and_then(|had| had.former.as_ref());
+    let settings = match former {
         Some(Former::Plan(settings)) => Some(settings),
         _ => None,
     };
     let moved = settings.and_then(|it| groups.move_command(&it.to, name));
     let moved = if group.len() == 1 && join.is_none() { moved } else { None };
-    let same_plan = match &moved {
-        Some((command, _)) => command.clone(),
-        None => new_plan.clone() + &settings.map(|it| plans::flags(it)).unwrap_or_default(),
+    let same_plan = match (&moved, former) {
+        (Some((command, _)), _) => command.clone(),
+        (_, Some(Former::LabelPlan { name: plan, labels, settings })) => {
+            let text = quoted(&labels::text(labels));
+            if labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)) {
+                format!("blkrepl backup plan {plan} --label {text} --to DIR{}", plans::flags(settings))
+            } else {
+                format!("blkrepl volume set {name} --label {text}")
+            }
+        }
+        _ => new_plan.clone() + &settings.map(|it| plans::flags(it)).unwrap_or_default(),
     };
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
         (Guard::Backups | Guard::Group, _) => join.as_ref().unwrap_or(&same_plan).clone(),
@@ -362,6 +371,18 @@ mod tests {
         assert!(
             advice.contains("`blkrepl backup plan v00 --volumes v00`; that takes the plan from volume v01")
         );
+    }
+
+    #[test]
+    fn the_advice_after_a_lost_plan_with_a_label_keeps_the_label() {
+        let mut status = cluster(1);
+        let labels = labels::parse_new("tier=gold").unwrap();
+        let former = Some(Former::of_plan("gold", &labels, &plans::PlanSettings::default()));
+        status.volumes[0].lost_protection.insert(Guard::Backups, Had { words: String::new(), former });
+        let advice = |status: &StatusView| lost(&Groups::of(status), &status.volumes[0]).unwrap().2;
+        assert!(advice(&status).ends_with("`blkrepl volume set v00 --label tier=gold`"));
+        status.volumes[0].labels = labels;
+        assert!(advice(&status).ends_with("`blkrepl backup plan gold --label tier=gold --to DIR`"));
     }
 
     #[test]

@@ -12,6 +12,8 @@ use super::mirrors::Mirror;
 const HEADS_MAX: usize = 16;
 /// The most directories of which a site tells the far site.
 const TOLD_MAX: usize = 3;
+/// The most backups that it names of each. An operator may have deleted the newest ones.
+const TOLD_BACKUPS_MAX: usize = 3;
 
 /// What one volume goes on from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,17 +130,17 @@ impl Ancestry {
         self.known(directory, lineage).map_or(&[], |known| &known.made)
     }
 
-    /// The last backup that the volume goes on from, in each of the directories that were used last.
+    /// The last backups that the volume goes on from, in each of the directories that were used last.
     #[must_use]
     pub fn latest(&self, lineage: LineageId) -> Vec<PointId> {
         let known = self.directories.iter().rev().filter(|known| known.lineage == lineage);
-        let last = |known: &InDirectory| {
+        let mut latest = Vec::new();
+        for known in known.take(TOLD_MAX) {
             let restored = known.restored.as_ref().and_then(|it| it.heads.last().copied());
-            // A backup may have begun just before the restore.
-            let made = known.made.last().copied().filter(|made| Some(*made) != restored);
-            restored.into_iter().chain(made)
-        };
-        known.flat_map(last).take(TOLD_MAX).collect()
+            latest.extend(restored);
+            latest.extend(known.made.iter().rev().take(TOLD_BACKUPS_MAX));
+        }
+        latest
     }
 
     /// The restore from this directory that no backup has followed.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
+use super::labels::Labels;
 use super::plan_settings::PlanSettings;
 use super::services::record::short_line;
 use super::{ClusterState, VolumeRecord};
@@ -54,6 +55,15 @@ pub struct Had {
 pub enum Former {
     /// Those of a backup plan.
     Plan(Box<PlanSettings>),
+    /// Those of a backup plan that covers the volumes with some labels.
+    LabelPlan {
+        /// Its name.
+        name: String,
+        /// The labels.
+        labels: Labels,
+        /// Its other settings.
+        settings: Box<PlanSettings>,
+    },
     /// Those of a snapshot schedule.
     Schedule {
         /// Its rule.
@@ -63,6 +73,18 @@ pub enum Former {
     },
     /// The seconds of `--restore-after`.
     Repair(u64),
+}
+
+impl Former {
+    /// The settings of the plan with this name.
+    #[must_use]
+    pub fn of_plan(name: &str, labels: &Labels, settings: &PlanSettings) -> Self {
+        let settings = Box::new(settings.clone());
+        if labels.is_empty() {
+            return Self::Plan(settings);
+        }
+        Self::LabelPlan { name: name.into(), labels: labels.clone(), settings }
+    }
 }
 
 /// Some kinds of protection.
@@ -161,7 +183,7 @@ impl ClusterState {
         );
         let planned = plans.first().map(|(name, plan, place)| Had {
             words: format!("the backup plan {name} to {place}"),
-            former: Some(Former::Plan(plan.settings.clone().into())),
+            former: Some(Former::of_plan(name, &plan.labels, &plan.settings)),
         });
         let names = Vec::from_iter(plans.iter().map(|(name, ..)| *name));
         let group =

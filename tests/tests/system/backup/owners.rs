@@ -232,6 +232,28 @@ fn two_scripts_keep_their_own_backups_and_a_restore_keeps_the_newest() {
 }
 
 #[test]
+fn a_timer_that_makes_no_backup_still_ends_the_wait_of_another_nodes_shorter_rule() {
+    with_backups("backup_two_timers", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let timer = |keep: &str| {
+            json(command(cluster, "n1", dir, &format!("backup vol0 --to DIR --every 1d --keep {keep}")))
+        };
+        timer("9x1s")?;
+        let rule = || {
+            anyhow::Ok(
+                serde_json::from_slice::<Value>(&fs::read(dir.join("manifest.json"))?)?["rules"][0].take(),
+            )
+        };
+        // A restore makes the next backup due.
+        json(command(cluster, "n1", dir, "restore --from DIR --in-place"))?;
+        timer("1x1s")?;
+        ensure!(rule()?["next"].is_object(), "{}", rule()?);
+        ensure!(timer("9x1s")?["skipped"] == true && rule()?["next"].is_null(), "{}", rule()?);
+        Ok(())
+    });
+}
+
+#[test]
 fn the_undoing_of_a_restore_makes_a_backup_due() {
     with_backups("backup_undone", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("db");

@@ -17,6 +17,7 @@ use blkrepl_api::{Done, Refusal, StatusView, VolumeView, request, when};
 use blkrepl_backup::{Directory, Owner, Terms};
 use blkrepl_cluster::{Level, Retention};
 use blkrepl_host::args::local_path;
+use blkrepl_host::signals::Interrupt;
 use clap::{Args, ValueHint};
 
 use super::job::preview;
@@ -233,6 +234,17 @@ fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>>
     groups
 }
 
+/// A warning if the directory at `place` is an older copy of another one to which the volume is backed up.
+fn older_copy(status: &StatusView, volume: &str, place: &str) -> Option<String> {
+    let directory = Directory::for_reading(Path::new(place), &Interrupt::default()).ok()?;
+    let mut others = status.volume(volume)?.targets().iter().filter(|target| target.place != place);
+    let newer = others.find(|target| directory.manifest().is_behind(&target.holding))?;
+    Some(format!(
+        "{place} IS AN OLDER COPY of {}, and lacks its later backups or pins. Repeat the pins, or keep that directory",
+        newer.place
+    ))
+}
+
 /// What the rule of a new or changed plan removes from its directories; `None` if nothing.
 fn removals(
     invocation: &Invocation,
@@ -256,6 +268,7 @@ fn removals(
                 !has_backups || !Directory::is_absent(Path::new(place)),
                 "this node does not have {place}"
             );
+            lines.extend(older_copy(&status, &volumes[0], place));
             let text = preview(&invocation, &status, volumes, Path::new(place), &terms, removes)?;
             lines.extend(text.map(|text| if groups.len() > 1 { format!("{place}: {text}") } else { text }));
         }

@@ -241,8 +241,9 @@ impl TakeArgs {
         if let Some(time) = taken.time {
             record.success(time, self.every);
         }
-        let pruned =
-            if recent.is_none() || self.yes { job.prune(&mut directory, &mut taken) } else { Ok(()) };
+        // Also a run that makes no backup ends the wait of another node's changed rule.
+        let prunes = recent.is_none() || self.yes || directory.manifest().has_changed_rule(&job.owner);
+        let pruned = if prunes { job.prune(&mut directory, &mut taken) } else { Ok(()) };
         record.holdings(&directory, None);
         taken.text.extend(left_behind);
         print(&taken)?;

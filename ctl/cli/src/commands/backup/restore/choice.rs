@@ -74,7 +74,8 @@ impl RestoreArgs {
         let former = |name: &String| {
             let id = &status.volume(name)?.id;
             let allowed = all.iter().filter(|backup| self.allows(backup));
-            Some(&allowed.flat_map(|backup| backup.0).rfind(|image| image.volume_id == *id)?.volume)
+            let own = all.iter().flat_map(|backup| backup.0).rfind(|image| image.volume_id == *id)?;
+            Some(&allowed.flat_map(|backup| backup.0).rfind(|image| image.is_same_volume(own))?.volume)
         };
         Ok(Some(names.iter().map(|name| former(name).unwrap_or(name).clone()).collect()))
     }
@@ -151,6 +152,8 @@ impl RestoreArgs {
             (Some(volumes), _) => volumes,
             // Under their old names, volumes may be given in any order.
             (None, Some(names)) if names.iter().all(|name| known.contains(name)) => names.clone(),
+            // One volume may have had several names, such as at the two sites of a mirror.
+            (None, Some(names)) if names.len() < known.len() => self.only_group(all).unwrap_or(known.clone()),
             (None, Some(_)) => known.clone(),
             (None, None) => self.only_group(all).ok_or_else(|| {
                 Refusal::invalid(format!("{dir} has separate backups of {listed}; choose with --volume"))

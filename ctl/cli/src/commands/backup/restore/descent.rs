@@ -30,7 +30,7 @@ impl Restore<'_> {
             let setup = self.with_last_plans(description::read(self.directory, self.backup));
             let planned = setup.plans.first_key_value().map(|(name, plan)| Had {
                 words: format!("the backup plan {name}"),
-                former: Some(Former::Plan(plan.settings.clone().into())),
+                former: Some(Former::of_plan(name, &plan.labels, &plan.settings)),
             });
             let timed =
                 part.image.every_s.map(|_| format!("regular backups to {}", self.args.from.display()));

@@ -13,11 +13,11 @@ use blkrepl_api::health::mirror_of;
 use blkrepl_api::jobs::JobState;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::protection::BEFORE_RESTORE;
-use blkrepl_api::recovery::is_lost;
+use blkrepl_api::recovery::{is_lost, newer_at_far_site};
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, retry, when};
-use blkrepl_backup::{History, Ranges};
+use blkrepl_backup::{History, Image, Ranges};
 use blkrepl_cluster::fill::Fill;
 use blkrepl_cluster::{Level, Refused, User};
 use blkrepl_host::console;
@@ -62,6 +62,9 @@ impl Restore<'_> {
         }));
         for (part, volume) in parts.iter().zip(&volumes).filter(|(_, volume)| is_lost(&status, volume)) {
             plan.push(self.renew(part, volume, true)?);
+            if let Some(far) = newer_at_far_site(&status, volume, part.image.time) {
+                console::err(format_args!("instead of this restore: {far}"));
+            }
         }
         for volume in volumes.iter().filter(|volume| !volume.serving && !is_lost(&status, volume)) {
             let name = &volume.name;
@@ -134,6 +137,7 @@ impl Restore<'_> {
     ) -> (&'p mut [Part<'b>], &'p mut [Part<'b>]) {
         let is_missing = |part: &Part<'_>| {
             self.args.names.is_none()
+                && self.twin_of(part.image, status).is_none()
                 && status
                     .volumes
                     .iter()
@@ -144,12 +148,20 @@ impl Restore<'_> {
         parts.split_at_mut(if present == 0 { parts.len() } else { present })
     }
 
+    /// The volume that is the other side of the mirrored volume of an image. It may have another name.
+    fn twin_of<'s>(&self, image: &Image, status: &'s StatusView) -> Option<&'s VolumeView> {
+        let mut twins = self.directory.manifest().images.iter().rev();
+        let twin = twins.find(|it| it.volume_id != image.volume_id && it.is_same_volume(image))?;
+        status.volumes.iter().find(|volume| volume.id == twin.volume_id)
+    }
+
     /// The volume to overwrite. Unless `--as` names it, that is the very volume that was backed up, or an empty one.
     fn find<'s>(&self, part: &mut Part<'_>, status: &'s StatusView) -> Result<&'s VolumeView> {
         let image = part.image;
         let is_named = self.args.names.is_some();
         let is_asked_for = |name: &String| self.args.volume.as_ref().is_none_or(|names| names.contains(name));
-        let same = status.volumes.iter().find(|volume| volume.id == image.volume_id && !is_named);
+        let own = status.volumes.iter().find(|volume| volume.id == image.volume_id);
+        let same = if is_named { None } else { own.or(self.twin_of(image, status)) };
         // The volume has been renamed, and --volume names the one that has its name now.
         let same = same.filter(|same| is_asked_for(&same.name) || status.volume(&part.name).is_none());
         let missing =
