@@ -130,7 +130,7 @@ fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
 pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
-    let jobs = Vec::from_iter(state.jobs.running().filter(|job| job.order.task.node() == Some(id)));
+    let jobs = Vec::from_iter(state.jobs.ended_by_undrain(id));
     let cancelled = String::from_iter(
         jobs.iter().map(|job| format!(". Job {}, `{}`, is cancelled", job.id, job.order.command)),
     );

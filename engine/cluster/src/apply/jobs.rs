@@ -120,7 +120,8 @@ pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
     state.jobs.emptied.remove(&node);
     state.jobs.forget_drain(node);
     let end = End::Cancelled(format!("because {} was undrained", state.node_label(node)));
-    state.jobs.end(|job| job.order.task.node() == Some(node), &end);
+    let ids = Vec::from_iter(state.jobs.ended_by_undrain(node).map(|job| job.id));
+    state.jobs.end(|job| ids.contains(&job.id), &end);
 }
 
 /// A node is about to be removed. Its jobs end in the same commit, because the leader may be that node.

@@ -106,12 +106,21 @@ impl Memory {
     /// All replicas are in sync, so the next outage gets its full time.
     pub(super) fn forget_stalls(&mut self) {
         self.stalls.clear();
+        self.setbacks.retain(|subject, _| !matches!(subject, Subject::Volume(_)));
         self.has_observed = true;
     }
 
     /// Takes new facts in. Only the replicas in them keep their times.
     pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
         let before = std::mem::take(&mut self.stalls);
+        // The last failure of a volume may name a lost replica that is back.
+        for (id, node) in before.keys() {
+            if state.volumes.get(id).is_some_and(|volume| volume.member(*node).is_some())
+                && facts.volumes.get(id).is_none_or(|it| it.replicas.get(node) == Some(&Condition::InSync))
+            {
+                self.setbacks.remove(&Subject::Volume(*id));
+            }
+        }
         let is_first = !std::mem::replace(&mut self.has_observed, true);
         for (&id, volume) in &facts.volumes {
             // The time since its removal counts, as that of a replica that waits.

@@ -285,7 +285,12 @@ impl Round<'_> {
         let pool = pool_for(state, volume, purpose);
         let size = Size::of(volume, self.facts);
         let mut failures = self.memory.failures(volume.id, self.now);
-        if let Some(node) = if purpose == Purpose::Missing { wish.shunned() } else { wish.discarded } {
+        let shunned = match purpose {
+            Purpose::Missing => wish.shunned(),
+            Purpose::Move(from) if self.removal_of(from).is_some() => wish.discarded,
+            _ => None,
+        };
+        if let Some(node) = shunned {
             failures.entry(node).or_default().bar = Some(Refusal::failed(format!(
                 "an operator has removed the replica on {}; `blkrepl volume set {} --copies {}` allows that node again",
                 state.node_label(node),

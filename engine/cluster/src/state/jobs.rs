@@ -277,6 +277,17 @@ impl Jobs {
         self.running().filter(|job| !job.order.task.fills())
     }
 
+    /// The jobs that `node undrain` cancels. A removal that began before the drain goes on, because that drain and its
+    /// end are those of a reboot.
+    pub fn ended_by_undrain(&self, node: NodeId) -> impl Iterator<Item = &Job> {
+        let drains = self.all.iter().filter(move |job| job.order.task == Task::Drain(node));
+        let drain = drains.map(|job| job.id).max();
+        self.running().filter(move |job| {
+            job.order.task.node() == Some(node)
+                && !(matches!(job.order.task, Task::Remove(_)) && Some(job.id) < drain)
+        })
+    }
+
     /// All jobs on record, oldest first.
     #[must_use]
     pub fn listed(&self) -> Vec<&Job> {

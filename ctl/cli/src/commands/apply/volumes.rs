@@ -293,7 +293,12 @@ fn move_replicas(
             }
             pools::check_not_emptied(draft, name, pool);
         }
-        change_copies(draft, name, wanted, pool, old.replicas.len());
+        let has = old.replicas.len();
+        // A wish for more copies than there are falls as far as it can.
+        if usize::from(wanted) < has && has < copies {
+            change_copies(draft, name, has.try_into().unwrap_or(u8::MAX), None, has);
+        }
+        change_copies(draft, name, wanted, pool, has);
     }
     let mut after = BTreeMap::new();
     for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
@@ -367,6 +372,9 @@ fn change_copies(draft: &mut Draft<'_>, name: &str, copies: u8, pool: Option<Str
         let mut text =
             format!("keeps {} from now on, on nodes that the cluster chooses", copies_text(copies.into()));
         text.extend(pool.iter().map(|pool| format!(", and only in pool {pool}")));
+        let nodes =
+            draft.present.status.nodes.iter().filter(|it| it.kind == NodeKind::Data && !it.closed).count();
+        text.extend((nodes < copies.into()).then(|| format!("; but ONLY {nodes} nodes can have a copy")));
         draft.plan.report.remark("volume", name, text);
         let request = VolumeCopies { volume: name.into(), copies, nodes: Vec::new(), pool, dry_run: false };
         return draft.step(Step::Change(request.into()));

@@ -618,3 +618,18 @@ fn a_volume_keeps_its_pool_when_a_second_one_comes_and_an_emptied_pool_is_no_cho
     b.c.must(ClusterOp::Pool(PoolOp::Remove { name: "old".into(), nodes: vec![node(1)] }));
     assert_eq!(wished(&b).as_deref(), Some("new"));
 }
+
+#[test]
+fn the_end_of_a_later_drain_leaves_the_removal_of_its_node_running() {
+    for drains_later in [false, true] {
+        let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+        let duty = |duty| ClusterOp::SetDuty { node: node(1), duty };
+        b.c.must(duty(Some(crate::Duty::Drained)));
+        let removal = Removal { node: node(1), is_lost: false, discards_differing: false, heir: None };
+        let mut tasks = [Task::Drain(node(1)), Task::Remove(removal)];
+        tasks.rotate_left(drains_later.into());
+        tasks.into_iter().for_each(|task| b.begin(task));
+        b.c.must(duty(None));
+        assert_eq!(b.c.state.jobs.running().count(), usize::from(drains_later));
+    }
+}

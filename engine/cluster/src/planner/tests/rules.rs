@@ -183,3 +183,15 @@ fn l4_the_removal_of_a_lost_replica_does_not_call_its_rebuild_off() {
         assert_eq!((b.members(), b.volume().replicas.len()), (members.into(), 2));
     }
 }
+
+#[test]
+fn l6_the_wait_names_no_replica_that_has_come_back() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1, 2])]);
+    b.restore_after(5);
+    for lost in [1, 2] {
+        b.ill = [(node(lost), Condition::Away)].into();
+        b.run(if lost == 1 { 70 } else { 8 });
+        let told = format!("the replica on {} is lost", b.c.state.node_label(node(lost)));
+        assert!(b.waits[&V].text.contains(&told), "{:?}", b.waits);
+    }
+}
