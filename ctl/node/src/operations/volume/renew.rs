@@ -15,13 +15,14 @@ use blkrepl_core::types::NodeId;
 use blkrepl_membership::cluster::calls::payload::Renewal;
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
+use blkrepl_membership::cluster::rpc::CallError;
 use blkrepl_replicas::volumes::OldCopy;
 
 use super::promote::force_promote;
 use super::replicas::{Placing, examine};
-use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, wait_served};
 use crate::operations::status::partial_status;
+use crate::operations::{Operations, pools};
 
 /// How long a node may take to replace the files of a replica.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,7 +43,8 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
         ));
     }
     let volume = record.id;
-    let (present, away) = replicas(ops, record).await?;
+    let (mut present, away) = replicas(ops, record).await?;
+    put_usable_first(ops, &state, record, &mut present).await?;
     let labels = |nodes: &[NodeId]| listed(&Vec::from_iter(nodes.iter().map(|node| state.node_label(*node))));
     if !away.is_empty() && !lost {
         return Err(RefusalKind::Unreachable.with(format!(
@@ -86,7 +88,23 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
     for step in steps {
         cluster.submit(step).await?;
     }
-    cluster.call(first, call(Renewal::Lead), RENEWAL_TIMEOUT).await?;
+    if let Err(error) = cluster.call(first, call(Renewal::Lead), RENEWAL_TIMEOUT).await {
+        // A copy that comes back must not pass for the blank one of a restore, which is overwritten without a snapshot.
+        if unfinished.is_none()
+            && matches!(&error, CallError::Refused(why) if why.kind != RefusalKind::Uncertain)
+            && cluster.catch_up().await.is_ok()
+            && ops.state().volumes.get(&volume).is_some_and(|now| now.lineage == record.lineage)
+        {
+            cluster
+                .submit(ClusterOp::SetFill {
+                    volume,
+                    unfinished: Some(fill.source),
+                    fill: record.fill.clone(),
+                })
+                .await?;
+        }
+        return Err(error.into());
+    }
     wait_served(cluster, volume, CHANGE_TIMEOUT).await;
     for node in present.iter().skip(1) {
         // One copy is enough for the restore, and health tells of a replica that stays failed.
@@ -124,6 +142,23 @@ async fn replicas(
         }
     }
     Ok((present, away))
+}
+
+/// Puts the nodes first that can use the pool of their replica. Fails if none can: the pools may only lack their mounts.
+async fn put_usable_first(
+    ops: &Arc<Operations>,
+    state: &ClusterState,
+    record: &VolumeRecord,
+    nodes: &mut [NodeId],
+) -> Result<(), Refusal> {
+    let rooms = pools::rooms(ops, nodes, state.applied).await;
+    let fault = |node: &NodeId| {
+        let pool = state.pool_of(record, *node)?;
+        let (_, room) = rooms.get(node)?.iter().find(|(name, _)| name.as_deref() == Some(pool))?;
+        Some(room.clone().err()?.reworded(|why| format!("{}: {why}", state.node_label(*node))))
+    };
+    nodes.sort_by_key(|node| fault(node).is_some());
+    nodes.first().and_then(fault).map_or(Ok(()), Err)
 }
 
 /// The node for a replica, if all nodes with one are away: the asked node, which has the backups.
