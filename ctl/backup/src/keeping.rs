@@ -169,9 +169,10 @@ impl Pruning {
         let mut kept = pool.kept(terms.keep.as_ref(), now);
         let mut pruning = Self::default();
         let recorded = listing.manifest.rules.iter().rfind(|other| other.is_for(&rule));
-        // An older format records no rule, so a script that goes on after an upgrade has changed none.
-        let is_of_older_format =
-            terms.owner == Owner::Hand && pool.all.iter().all(|it| it.0[0].owner.is_none());
+        // An older format records no rule. A script that goes on after an upgrade has left only what its rule keeps.
+        let is_of_older_format = terms.owner == Owner::Hand
+            && pool.all.iter().all(|it| it.0[0].owner.is_none())
+            && pool.kept(terms.keep.as_ref(), now).len() == pool.all.len();
         let former = match recorded {
             Some(recorded) => &recorded.keep,
             None if is_of_older_format || !listing.has_owners => &terms.keep,
@@ -179,7 +180,8 @@ impl Pruning {
         };
         if let Some(keep) = terms.keep.as_ref().filter(|keep| former.as_ref() != Some(keep)) {
             let announced = recorded.and_then(|it| it.next.as_ref()).filter(|next| next.keep == *keep);
-            let since = announced.map_or(now, |next| next.since.min(now));
+            // A clock that is behind does not bring the announced time forward.
+            let since = announced.map_or(now, |next| next.since);
             let grace_s = match announced {
                 Some(next) => next.grace_s.max(GRACE_S),
                 None if terms.owner == Owner::Hand => pool.grace_by_hand(former.as_ref(), now),
@@ -191,12 +193,15 @@ impl Pruning {
             let waiting = Vec::from_iter(waiting.map(|backup| backup.time()));
             // A change that removes nothing now may do so after the next backup.
             let has_earlier = recorded.is_some() || terms.owner == Owner::Hand && pool.all.len() > 1;
-            let has_grace = (has_earlier || !waiting.is_empty()) && now - since < grace_s;
+            let has_grace = (has_earlier || !waiting.is_empty()) && now < since.saturating_add(grace_s);
             if !terms.has_consent(recorded, now) && (has_grace || !pool.is_settled) {
                 rule.keep.clone_from(former);
                 kept.extend(formerly);
                 if pool.is_settled {
-                    rule.next = Some(NextRule { keep: keep.clone(), since, grace_s, count: waiting.len() });
+                    // Backups that seem to be of the future are all kept, but only until the clock is right.
+                    let count = announced.filter(|next| now < next.since).map_or(0, |next| next.count);
+                    let count = waiting.len().max(count);
+                    rule.next = Some(NextRule { keep: keep.clone(), since, grace_s, count });
                     pruning.grace_end = (!waiting.is_empty()).then(|| since.saturating_add(grace_s));
                     pruning.waiting = waiting;
                 }

@@ -369,7 +369,14 @@ impl Manifest {
         for (begun, image) in self.images.iter_mut().rev().zip(images.iter().rev()) {
             *begun = Image { number: begun.number, ..image.clone() };
         }
-        self.images.iter_mut().for_each(|image| image.is_closed |= closes.contains(&image.file));
+        // The head of a closed branch was promised to stay, and an outdated machine has now gone on from it.
+        let parents = Vec::from_iter(images.iter().filter_map(|image| image.descent.as_ref()?.parent));
+        let reopened = self.images.iter().filter(|image| image.is_closed && parents.contains(&image.id));
+        let reopened = Vec::from_iter(reopened.map(|image| image.id));
+        for image in &mut self.images {
+            image.pinned |= reopened.contains(&image.id);
+            image.is_closed |= closes.contains(&image.file);
+        }
     }
 
     /// Counts a change, and drops what no image needs, or the format cannot have. The format is at least `format`.

@@ -256,7 +256,11 @@ fn missing(name: &str, target: &TargetStatus) -> Option<Found> {
         return None;
     }
     let advice = if target.plan.is_some() { "the cluster makes one now" } else { "run the backup" };
-    Some((K::BackupMissing, format!("volume {name} has no whole backup in {}", target.place), advice.into()))
+    let mut text = format!("volume {name} has no whole backup in {}", target.place);
+    if target.holding.count > 0 {
+        text += " that it goes on from, as after a restore; `blkrepl backup list` shows the earlier ones";
+    }
+    Some((K::BackupMissing, text, advice.into()))
 }
 
 /// The finding about a service whose backups, schedule or mirror do not have all its volumes at one instant.

@@ -195,6 +195,37 @@ fn the_rule_of_a_machine_that_has_gone_back_waits_for_its_grace_after_the_fork_i
 }
 
 #[test]
+fn neither_an_upgrade_nor_a_clock_that_is_behind_shortens_the_grace() {
+    let Some((_top, mut rig)) = Rig::new("backup_grace", 1 << 20) else { return };
+    rig.format = Format::Second;
+    (0..4).for_each(|_| drop(rig.back_up()));
+    rig.format = Format::Third;
+    let terms = Terms {
+        owner: Owner::Hand,
+        keep: "1x1h".parse().ok(),
+        consent: None,
+        every_s: None,
+        has_plan: false,
+    };
+    let at = |now| {
+        let mut directory = rig.open();
+        directory.record_history();
+        prune(&mut directory, &terms, &[rig.evidence()], now).unwrap().removed.len()
+    };
+    assert_eq!([rig.now, rig.now - 200 * DAY, rig.now + HOUR, rig.now + DAY].map(at), [0, 0, 0, 3]);
+}
+
+#[test]
+fn the_head_of_a_closed_branch_stays_when_an_outdated_machine_goes_on_from_it() {
+    let Some((_top, mut rig)) = Rig::new("backup_reopened", 1 << 20) else { return };
+    rig.keep = Some("1x1h");
+    let head = rig.back_up().image.id;
+    rig.open().change(|manifest| manifest.images[0].is_closed = true).unwrap();
+    let [_, _, last] = [(); 3].map(|()| rig.back_up().image.id);
+    assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.id)), [head, last]);
+}
+
+#[test]
 fn a_second_script_waits_until_the_first_has_had_its_next_turn() {
     // The first script runs weekly, whatever its rule counts.
     for first in ["8x1w", "8x1d"] {

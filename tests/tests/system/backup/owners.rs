@@ -223,6 +223,9 @@ fn two_scripts_keep_their_own_backups_and_a_restore_keeps_the_newest() {
         }
         ensure!((owned(dir, "script 9x1w")?, owned(dir, "by hand")?) == (2, 1), "{:?}", listed(dir)?);
 
+        let told = must("backup vol0 --to DIR --keep 9x1w --dry-run")?;
+        ensure!(text(&told["text"]).contains("would remove none"), "{told}");
+
         let all = listed(dir)?;
         must(&format!("restore --from DIR --at {} --in-place", file_of(&all[0])))?;
         must("backup vol0 --to DIR --keep 1x1s")?;

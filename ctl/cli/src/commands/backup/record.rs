@@ -164,9 +164,7 @@ impl<'a> Record<'a> {
         let place = &self.place;
         let is_absent = Directory::is_absent(self.path);
         boot_mounts::check_mounted(Path::new(place))?;
-        let above =
-            Path::new(place).ancestors().find_map(|above| above.canonicalize().ok()).unwrap_or_default();
-        let mount = mounts::at(&mounts::own(), &above).map(|mount| mount.at.display().to_string());
+        let mount = mount_of(place);
         if is_absent {
             for volume in self.volumes.iter() {
                 let Some(known) = self.known(volume).filter(|known| known.holding.directory.is_some()) else {
@@ -347,4 +345,10 @@ pub(super) fn check(
 /// Whether a file was neither written nor checked in the last `interval_s`.
 pub(super) fn is_check_due(directory: &Directory, interval_s: u64) -> bool {
     Survey::new(directory.listing(), directory.surroundings(0), when::now()).is_check_due(interval_s)
+}
+
+/// The mount point below which a place lies, or would lie.
+pub(super) fn mount_of(place: &str) -> Option<String> {
+    let above = Path::new(place).ancestors().find_map(|above| above.canonicalize().ok()).unwrap_or_default();
+    mounts::at(&mounts::own(), &above).map(|mount| mount.at.display().to_string())
 }

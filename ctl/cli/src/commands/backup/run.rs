@@ -186,6 +186,7 @@ impl BackupRunArgs {
         let to = Path::new(&group.place);
         let open = || {
             check_target(plan)?;
+            check_own_mount(invocation, plan, group)?;
             let directory = Directory::for_writing(to, Format::at(Level::PLANS.into()), interrupt)?;
             // The target may have been unmounted during the wait for the lock.
             check_target(plan).map(|()| directory)
@@ -266,6 +267,26 @@ fn options_of(plan: &PlanView) -> Options {
 
 fn status_of(invocation: &Invocation, group: &GroupView) -> Result<StatusView, Refusal> {
     invocation.partial_status(&Vec::from_iter(group.volumes.iter().map(String::as_str)))
+}
+
+/// Fails if a directory below the target was a mount point, and is empty now. The target's mark does not show that.
+fn check_own_mount(invocation: &Invocation, plan: &PlanView, group: &GroupView) -> Result<()> {
+    let place = &group.place;
+    if *place == plan.spec.settings.to
+        || !Path::new(place).exists()
+        || !Directory::is_absent(Path::new(place))
+    {
+        return Ok(());
+    }
+    let status = status_of(invocation, group)?;
+    let mut known = status.volumes.iter().flat_map(|volume| volume.targets()).filter(|it| it.place == *place);
+    let own = Path::new(place).canonicalize()?.display().to_string();
+    if known.any(|it| it.holding.mount.as_ref() == Some(&own)) && record::mount_of(place) != Some(own) {
+        bail!(
+            "{place} was a mount point, and is empty now; mount it, or remove that directory to begin anew"
+        );
+    }
+    Ok(())
 }
 
 /// The volumes that are not served, if the plan has several directories.

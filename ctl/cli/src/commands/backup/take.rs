@@ -246,6 +246,9 @@ impl TakeArgs {
         let pruned = if prunes { job.prune(&mut directory, &mut taken) } else { Ok(()) };
         record.holdings(&directory, None);
         taken.text.extend(left_behind);
+        if let Err(error) = &pruned {
+            record.failure(error, self.every);
+        }
         print(&taken)?;
         pruned.map(|()| {
             self.every.is_some() && recent.is_none() && record::is_check_due(&directory, CHECK_INTERVAL_S)
@@ -272,6 +275,12 @@ impl TakeArgs {
     /// earlier backups alone.
     fn left_behind(&self, job: &Job<'_>, directory: &Directory) -> Option<String> {
         let terms = job.terms.as_ref()?;
+        if self.yes && matches!(terms.owner, Owner::Script(_)) && directory.manifest().has_owner(&Owner::Hand)
+        {
+            let text = "\nthis --keep has taken turns with another one, and so removes only its own backups; `blkrepl \
+                        backup delete` removes the others";
+            return Some(text.into());
+        }
         let is_meant = |image: &Image| job.volumes.iter().any(|volume| volume.id == image.volume_id);
         let mut alike = directory.listing().backups;
         alike.retain(|backup| {

@@ -236,8 +236,8 @@ impl RestoreArgs {
             let age = |it: &Backup<'_>| span(when::now().saturating_sub(it.time()));
             let flag = |it: &Backup<'_>| format!("--at {} ({} ago)", it.0[0].file, age(it));
             Refusal::invalid(format!(
-                "the backups of {names} in {dir} have forked, because a machine has gone back in time or two sites \
-                 have made them. The newest is not always the best; choose {}",
+                "the backups of {names} in {dir} have forked, as after a restore, a takeover, or a machine that has \
+                 gone back in time. The newest is not always the best; choose {}",
                 Vec::from_iter(candidates.iter().map(flag)).join(" or ")
             ))
         })?;

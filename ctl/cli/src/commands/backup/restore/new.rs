@@ -209,6 +209,14 @@ fn placement_words(wanted: &request::VolumeCreate, old: Option<&Volume>, status:
     if is_everywhere && had.is_some_and(|had| had < all) {
         text += &format!(", with a copy on each of the {all} data nodes; --copies asks for fewer");
     }
+    if let Some(old) = old.filter(|old| old.copies.is_none() && wanted.copies.is_some())
+        && old.replicas.iter().all(|name| status.nodes.iter().any(|node| node.name == *name))
+    {
+        text += &format!(
+            ", on nodes that the cluster chooses; --replicas {} names its former ones",
+            old.replicas.join(",")
+        );
+    }
     if let (Some(copies), Some(least)) = (wanted.copies, wanted.min_copies) {
         text += &format!(
             ", with at least {least} of its {copies} copies; the cluster adds the others when it can"

@@ -145,23 +145,24 @@ impl Restore<'_> {
             }),
         );
         // In a rehearsal, a plan would put its backups on top of the real ones.
-        if !parts
-            .iter()
-            .all(|part| self.invocation.volume(&part.name).is_ok_and(|it| it.has_regular_backups()))
-        {
+        let volumes = Vec::from_iter(parts.iter().filter_map(|part| self.invocation.volume(&part.name).ok()));
+        let has_some = volumes.len() == parts.len() && volumes.iter().all(|it| it.has_regular_backups());
+        let plans =
+            Vec::from_iter(volumes.iter().flat_map(|it| it.targets()).filter_map(|it| it.plan.as_ref()));
+        // Of several plans, one with a label may be back already.
+        if !has_some || setup.plans.keys().any(|name| plans.contains(&name)) {
             let is_of = |name: &String| {
                 let mut owners = self.directory.manifest().images.iter().flat_map(|image| &image.owner);
                 setup.plans.len() == 1 || owners.any(|owner| matches!(owner, Owner::Plan(own) if own == name))
             };
-            lines.extend(setup.plans.iter().map(|(name, plan)| {
+            let lacking = setup.plans.iter().filter(|(name, _)| !has_some || !plans.contains(name));
+            let what = if has_some { "A FURTHER PLAN is missing" } else { "NO BACKUPS are made here yet" };
+            lines.extend(lacking.map(|(name, plan)| {
                 let from = is_of(name).then_some(self.args.from.as_path());
                 let to = &plan.settings.to;
                 let is_there = from.is_some() || Path::new(to).exists();
                 let first = if is_there { String::new() } else { format!("FIRST MOUNT {to}, and then ") };
-                format!(
-                    "NO BACKUPS are made here yet. Unless this is a rehearsal, {first}type `{}`",
-                    command(name, plan, from)
-                )
+                format!("{what}. Unless this is a rehearsal, {first}type `{}`", command(name, plan, from))
             }));
         }
         Ok(())
