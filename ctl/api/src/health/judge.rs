@@ -406,15 +406,16 @@ impl Judge<'_> {
         let rolls_back = volume.snapshots.as_ref().is_some_and(|snapshots| snapshots.rollback().is_some());
         if volume.demoted {
             let advice = format!("`blkrepl promote {name}` on a node in sync serves it again");
-            self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice.clone());
+            let mut text = format!("volume {name} was demoted by an operator");
             // Without a primary, a dead replica stays in the in-sync set.
             let is_down =
-                |node: &String| self.status.nodes.iter().any(|it| it.name == *node && !it.reachable);
-            for node in Vec::from_iter(volume.replicas.iter().map(|it| &it.node).filter(|it| is_down(it))) {
-                let text =
-                    format!("volume {name} lacks its copy on {node}, and nothing repairs a demoted volume");
-                self.add(K::Degraded, name, text, advice.clone()).node = Some(node.clone());
+                |node: &&String| self.status.nodes.iter().any(|it| it.name == **node && !it.reachable);
+            let down = Vec::from_iter(volume.replicas.iter().map(|it| &it.node).filter(is_down));
+            if !down.is_empty() {
+                text +=
+                    &format!("; it lacks its copy on {}, and is not repaired while demoted", listed(&down));
             }
+            self.add(K::Demoted, name, text, advice);
         } else if !volume.serving && !rolls_back {
             let note = volume.note.as_deref().unwrap_or("it has no primary");
             let advice = crate::recovery::way_back(self.status, &self.groups, volume)
