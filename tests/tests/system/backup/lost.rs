@@ -137,7 +137,8 @@ fn a_lost_volume_grows_to_the_size_of_its_backup() {
 fn a_restore_leaves_a_volume_alone_whose_pools_only_lack_their_mounts() {
     with_backups("backup_lost_mounts", ClusterOptions::sized(MIB as u64), |cluster, top| {
         let run = |cluster: &Cluster, line: &str| finish(command(cluster, "n1", &top.join("db"), line));
-        let pool = top.join("pool");
+        let pool = cluster.dir().join("pool");
+        let away = cluster.dir().join("away");
         fs::create_dir(&pool)?;
         cluster.must(&format!("pool add fast --on n1 --dir {}", pool.display()))?;
         cluster.must("volume create db --size 1MiB --replicas n1 --pool fast")?;
@@ -145,14 +146,14 @@ fn a_restore_leaves_a_volume_alone_whose_pools_only_lack_their_mounts() {
         let mut model = Model::blank("db", MIB, 1);
         model.touch(cluster)?;
         cluster.kill_at_once(&["n1".into()])?;
-        fs::rename(&pool, top.join("away"))?;
+        fs::rename(&pool, &away)?;
         fs::create_dir(&pool)?;
         cluster.restart("n1")?;
         wait_for("the refusal", SYNC_LIMIT, || {
             refused(&run(cluster, "restore --from DIR --in-place --lost")?, &[".blkrepl-pool"])
         })?;
         cluster.kill_at_once(&["n1".into()])?;
-        fs::rename(top.join("away"), &pool)?;
+        fs::rename(&away, &pool)?;
         cluster.restart("n1")?;
         wait_for("the data", SYNC_LIMIT, || check_volume(cluster, "db", &model.content))
     });

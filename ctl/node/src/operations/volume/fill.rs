@@ -8,7 +8,7 @@ use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 
 use super::room;
-use super::users::{CLOSING_TIMEOUT, check_unused};
+use super::users::{CLOSING_TIMEOUT, LEAVING_TIMEOUT, check_unused};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 
@@ -25,7 +25,9 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     // No client may write beside a fill, and no second command of a fill after its end.
     if !only_claims && (record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished))
     {
-        check_unused(&ops.cluster, record, |_| false, CLOSING_TIMEOUT).await?;
+        // A reader may be a backup plan that looks whether the volume is still empty.
+        let timeout = if record.holder().is_some() { CLOSING_TIMEOUT } else { LEAVING_TIMEOUT };
+        check_unused(&ops.cluster, record, |_| false, timeout).await?;
     }
     if let Some(bytes) = fill_bytes {
         room::claim_for(&ops.cluster, record, record.geometry.size(), bytes).await?;

@@ -144,7 +144,7 @@ async fn replicas(
     Ok((present, away))
 }
 
-/// Puts the nodes first that can use the pool of their replica. Fails if none can: the pools may only lack their mounts.
+/// Puts the nodes first that can use the pool of their replica. Fails if none can, as without their mounts.
 async fn put_usable_first(
     ops: &Arc<Operations>,
     state: &ClusterState,
