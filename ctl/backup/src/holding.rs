@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::backups::{Holding, OpenFork, Removal, TIMES_MAX};
-use blkrepl_api::plans::GRACE_S;
 use blkrepl_api::protection::is_in_future;
 
 use crate::base::full_bytes;
@@ -160,7 +159,7 @@ impl<'m> Survey<'m> {
             former: rule.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string),
             keep: next.keep.to_string(),
             count: next.count,
-            time: next.since.saturating_add(next.grace_s.max(GRACE_S)),
+            time: next.since.saturating_add(next.grace()),
         })
     }
 

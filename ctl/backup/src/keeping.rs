@@ -183,7 +183,7 @@ impl Pruning {
             // A clock that is behind does not bring the announced time forward.
             let since = announced.map_or(now, |next| next.since);
             let grace_s = match announced {
-                Some(next) => next.grace_s.max(GRACE_S),
+                Some(next) => next.grace(),
                 None if terms.owner == Owner::Hand => pool.grace_by_hand(former.as_ref(), now),
                 None => GRACE_S,
             };
@@ -282,13 +282,17 @@ impl Manifest {
         self.rules.iter().any(|rule| rule.owner == *owner && rule.next.is_some())
     }
 
-    /// The owner of a backup by hand with this rule. The ids of its volumes are sorted.
-    pub fn owner_by_hand(&self, keep: &Retention, volume_ids: &[String]) -> Owner {
+    /// Makes a second script the owner, if `terms` are by hand and have that script's rule for these volumes.
+    pub fn find_script<'v>(&self, terms: &mut Terms, volume_ids: impl Iterator<Item = &'v String>) {
+        let (Owner::Hand, Some(keep)) = (&terms.owner, &terms.keep) else { return };
         let script = Owner::Script(keep.clone());
-        if self.rules.iter().any(|rule| rule.owner == script && rule.volume_ids == volume_ids) {
-            script
-        } else {
-            Owner::Hand
+        let ids = BTreeSet::from_iter(volume_ids);
+        if self
+            .rules
+            .iter()
+            .any(|rule| rule.owner == script && rule.volume_ids.iter().eq(ids.iter().copied()))
+        {
+            terms.owner = script;
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::backups::MirrorTerm;
+use blkrepl_api::plans::GRACE_S;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_api::time::exact_span;
 use blkrepl_cluster::{Level, Retention};
@@ -109,6 +110,13 @@ pub(crate) struct NextRule {
     pub(crate) grace_s: u64,
     /// The number of backups that it removes.
     pub(crate) count: usize,
+}
+
+impl NextRule {
+    /// The seconds for which it waits: at least a day, whatever the file says.
+    pub(crate) fn grace(&self) -> u64 {
+        self.grace_s.max(GRACE_S)
+    }
 }
 
 /// What an image goes on from.

@@ -18,7 +18,7 @@ pub fn err(line: impl Display) {
     let _unread = writeln!(io::stderr(), "{line}");
 }
 
-/// True if nobody can read standard output and standard error any more, as after a lost `ssh` session without a
+/// True if standard output and standard error have both lost their readers, as after a lost `ssh` session without a
 /// terminal. Such a loss sends no signal.
 #[must_use]
 pub fn is_unread() -> bool {

@@ -66,35 +66,42 @@ pub fn quoted(path: &str) -> String {
     if is_plain { path.into() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
+/// The command that gives a volume its lost backup plan back, and the volume from which it takes that plan, if any.
+/// `group` has the volumes that have lost the plan together.
+fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (String, Option<String>) {
+    let name = &volume.name;
+    let lost = &volume.lost_protection;
+    if let Some(join) = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name)) {
+        return (join, None);
+    }
+    let former = lost.get(&Guard::Backups).and_then(|had| had.former.as_ref());
+    let Some(Former::Plan { name: plan, labels, settings }) = former else {
+        return (groups.plan_command(name, group), None);
+    };
+    let flags = plans::flags(settings);
+    if labels.is_empty() {
+        return match groups.move_command(&settings.to, name) {
+            Some((command, old)) if group.len() == 1 => (command, Some(old.to_owned())),
+            _ => (groups.plan_command(name, group) + &flags, None),
+        };
+    }
+    let text = quoted(&labels::text(labels));
+    if labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)) {
+        (format!("blkrepl backup plan {plan} --label {text} --to DIR{flags}"), None)
+    } else {
+        (format!("blkrepl volume set {name} --label {text}"), None)
+    }
+}
+
 fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let name = &volume.name;
     let lost = &volume.lost_protection;
     let group = groups.lost_with(volume);
     let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
-    let join = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name));
-    let new_plan = groups.plan_command(name, group);
-    let former = lost.get(&Guard::Backups).and_then(|had| had.former.as_ref());
-    let settings = match former {
-        Some(Former::Plan(settings)) => Some(settings),
-        _ => None,
-    };
-    let moved = settings.and_then(|it| groups.move_command(&it.to, name));
-    let moved = if group.len() == 1 && join.is_none() { moved } else { None };
-    let same_plan = match (&moved, former) {
-        (Some((command, _)), _) => command.clone(),
-        (_, Some(Former::LabelPlan { name: plan, labels, settings })) => {
-            let text = quoted(&labels::text(labels));
-            if labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)) {
-                format!("blkrepl backup plan {plan} --label {text} --to DIR{}", plans::flags(settings))
-            } else {
-                format!("blkrepl volume set {name} --label {text}")
-            }
-        }
-        _ => new_plan.clone() + &settings.map(|it| plans::flags(it)).unwrap_or_default(),
-    };
+    let (same_plan, taken_from) = plan_again(groups, volume, group);
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
-        (Guard::Backups | Guard::Group, _) => join.as_ref().unwrap_or(&same_plan).clone(),
-        (Guard::MoreBackups, _) => new_plan.clone(),
+        (Guard::Backups | Guard::Group, _) => same_plan.clone(),
+        (Guard::MoreBackups, _) => groups.plan_command(name, group),
         (Guard::Schedule, Some(Former::Schedule { keep, with })) => {
             let mut names = BTreeSet::from_iter(with.iter().filter(|it| groups.has(it)).map(String::as_str));
             names.insert(name);
@@ -117,7 +124,7 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let text = format!("volume {name} has lost what protected its data: {all}");
     let commands = BTreeSet::from_iter(lost.iter().map(|one| format!("`{}`", command(one))));
     let mut advice = format!("set that up again: {}", Vec::from_iter(commands).join(", "));
-    advice.extend(moved.map(|(_, old)| {
+    advice.extend(taken_from.map(|old| {
         format!(
             "; that takes the plan from volume {old}, so make a new plan instead if {old} still needs backups"
         )
@@ -369,7 +376,10 @@ mod tests {
         let target = &mut status.volumes[1].backup.as_mut().unwrap().targets[0];
         target.plan = Some("v00".into());
         let settings = plans::PlanSettings { to: target.place.clone(), ..Default::default() };
-        let had = Had { words: String::new(), former: Some(Former::Plan(settings.into())) };
+        let had = Had {
+            words: String::new(),
+            former: Some(Former::of_plan("v00", &Default::default(), &settings)),
+        };
         status.volumes[0].lost_protection.insert(Guard::Backups, had);
         let advice = lost(&Groups::of(&status), &status.volumes[0]).unwrap().2;
         assert!(
@@ -394,7 +404,7 @@ mod tests {
         let mut status = cluster(2);
         let settings = plans::PlanSettings { at_s: 7200, keep: "7x1d".parse().ok(), ..Default::default() };
         let all = [
-            (Guard::Backups, Former::Plan(settings.into())),
+            (Guard::Backups, Former::of_plan("v00", &Default::default(), &settings)),
             (
                 Guard::Schedule,
                 Former::Schedule { keep: "3x1h".into(), with: vec!["gone".into(), "v01".into()] },

@@ -99,13 +99,7 @@ impl Invocation {
                 if let Some(job) = step.job
                     && console::is_unread()
                 {
-                    let watch = request::JobWatch { job: job.id }.into();
-                    let watched = self.ask_until_done(&watch, ANSWER_TIMEOUT, None, &mut |_| {
-                        if ctrl_c.has_come() {
-                            ctrl_c.end_process();
-                        }
-                    });
-                    std::process::exit(watched.is_err().into());
+                    self.watch_and_exit(job.id, &ctrl_c);
                 }
                 return bar.show(step);
             }
@@ -125,6 +119,17 @@ impl Invocation {
         drop(bar);
         let done = result?;
         self.print(&done, || render::done(&done))
+    }
+
+    /// Waits for the end of a job in silence, and ends this process with the job's result.
+    fn watch_and_exit(&self, job: u64, ctrl_c: &CtrlC) -> ! {
+        let watched =
+            self.ask_until_done(&request::JobWatch { job }.into(), ANSWER_TIMEOUT, None, &mut |_| {
+                if ctrl_c.has_come() {
+                    ctrl_c.end_process();
+                }
+            });
+        std::process::exit(watched.is_err().into())
     }
 }
 

@@ -9,11 +9,11 @@ use super::facts::{Facts, Rooms};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::findings::{FindingKey, FindingKind, Subject};
 use crate::state::jobs::Heir;
-use crate::state::pools::{Backing, Location};
+use crate::state::pools::{Backing, Location, WARN_PERCENT};
 use crate::state::{ClusterState, Duty, NodeKind, VolumeRecord};
 
 /// A place with less than this share left is nearly full, as health has it by default.
-const NEARLY_FULL: f64 = 0.1;
+const NEARLY_FULL: f64 = (100 - WARN_PERCENT) as f64 / 100.0;
 
 /// The bytes of a place that stay free for the volumes that are there already: a twentieth, but at most 1 GiB.
 #[must_use]

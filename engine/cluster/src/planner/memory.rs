@@ -72,8 +72,6 @@ struct Stall {
     unserved: Duration,
     /// Its node was barred for it.
     is_blamed: bool,
-    /// An operator has removed it.
-    is_discarded: bool,
     seen: Duration,
     /// The best figures so far. A resync that begins again and again does not beat them.
     most_done: u64,
@@ -86,7 +84,6 @@ impl Stall {
             length: Duration::ZERO,
             unserved: Duration::ZERO,
             is_blamed: false,
-            is_discarded: false,
             seen: now,
             most_done: 0,
             least_lacking: u64::MAX,
@@ -94,9 +91,20 @@ impl Stall {
     }
 }
 
+/// The replicas of one node that are down, in seconds.
+struct Outage {
+    /// The shortest of their stalls.
+    length: u64,
+    /// The shortest and the longest restore-after time of their volumes.
+    shortest: u64,
+    longest: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory {
     stalls: BTreeMap<(VolumeId, NodeId), Stall>,
+    /// When it was first seen that an operator has removed a lost replica.
+    discards: BTreeMap<(VolumeId, NodeId), Duration>,
     setbacks: BTreeMap<Subject, Setback>,
     /// The outages on record are taken in.
     has_observed: bool,
@@ -106,6 +114,7 @@ impl Memory {
     /// All replicas are in sync, so the next outage gets its full time.
     pub(super) fn forget_stalls(&mut self) {
         self.stalls.clear();
+        self.discards.clear();
         self.setbacks.retain(|subject, _| !matches!(subject, Subject::Volume(_)));
         self.has_observed = true;
     }
@@ -121,21 +130,17 @@ impl Memory {
                 self.setbacks.remove(&Subject::Volume(*id));
             }
         }
+        let discards = std::mem::take(&mut self.discards);
         let is_first = !std::mem::replace(&mut self.has_observed, true);
         for (&id, volume) in &facts.volumes {
-            // The time since its removal counts, as that of a replica that waits.
-            let discarded = state.volumes.get(&id).and_then(|it| it.wish.as_ref()?.discarded);
-            if let Some(node) = discarded {
-                let old = before.get(&(id, node)).filter(|old| old.is_discarded);
-                let length = old.map_or(Duration::ZERO, |old| old.length + now.saturating_sub(old.seen));
-                self.stalls.insert((id, node), Stall { length, is_discarded: true, ..Stall::new(now) });
+            if let Some(node) = state.volumes.get(&id).and_then(|it| it.wish.as_ref()?.discarded) {
+                self.discards.insert((id, node), discards.get(&(id, node)).copied().unwrap_or(now));
             }
             for (&node, condition) in volume.replicas.iter().filter(|(_, it)| **it != Condition::InSync) {
                 let new = Stall::new(now);
                 let recorded = if is_first && condition.is_down() { state.jobs.outage(node) } else { 0 };
                 let inherited = Stall { length: Duration::from_secs(recorded), ..new };
-                let old =
-                    before.get(&(id, node)).copied().filter(|old| !old.is_discarded).unwrap_or(inherited);
+                let old = before.get(&(id, node)).copied().unwrap_or(inherited);
                 let passed = now.saturating_sub(old.seen);
                 let longer = old.length + passed;
                 let stall = match *condition {
@@ -168,28 +173,26 @@ impl Memory {
     /// The outages that the next leader has to know, if those on record are out of date. So an election postpones a
     /// rebuild by at most an eighth of its time.
     pub(super) fn outages(&self, state: &ClusterState, facts: &Facts) -> Option<Vec<(NodeId, u64)>> {
-        // For each node: its shortest stall, and the shortest and the longest restore-after time.
-        let mut down = BTreeMap::<NodeId, (u64, u64, u64)>::new();
+        let mut down = BTreeMap::new();
         for (&(id, node), stall) in &self.stalls {
             let condition = facts.volumes.get(&id).and_then(|volume| volume.replicas.get(&node));
             if let Some(rebuild) = state.pools.rebuilds.get(&id)
                 && condition.is_some_and(Condition::is_down)
             {
-                let (length, shortest, longest) = down.entry(node).or_insert((u64::MAX, u64::MAX, 0));
-                *length = stall.length.as_secs().min(*length);
-                *shortest = rebuild.after_s.min(*shortest);
-                *longest = rebuild.after_s.max(*longest);
+                let outage =
+                    down.entry(node).or_insert(Outage { length: u64::MAX, shortest: u64::MAX, longest: 0 });
+                outage.length = stall.length.as_secs().min(outage.length);
+                outage.shortest = rebuild.after_s.min(outage.shortest);
+                outage.longest = rebuild.after_s.max(outage.longest);
             }
         }
-        let rounded = down.into_iter().map(|(node, (length, shortest, longest))| {
-            // Beyond the shortest time, the steps grow, so that a long outage costs few commits.
-            let step = (shortest.max(state.jobs.outage(node)) / 8).max(OUTAGE_STEP_MIN_S);
-            let length = length.min(longest);
+        let rounded = down.into_iter().map(|(node, outage)| {
             let recorded = state.jobs.outage(node);
-            (
-                node,
-                if (recorded..recorded.saturating_add(step)).contains(&length) { recorded } else { length },
-            )
+            // Beyond the shortest time, the steps grow, so that a long outage costs few commits.
+            let step = (outage.shortest.max(recorded) / 8).max(OUTAGE_STEP_MIN_S);
+            let length = outage.length.min(outage.longest);
+            let is_up_to_date = (recorded..recorded.saturating_add(step)).contains(&length);
+            (node, if is_up_to_date { recorded } else { length })
         });
         let all = Vec::from_iter(rounded.filter(|(_, length)| *length > 0));
         (all != state.jobs.outages).then_some(all)
@@ -198,6 +201,11 @@ impl Memory {
     /// For how long a replica has made no progress; `None` if it is in sync, or nothing is known of it.
     pub(super) fn stall(&self, volume: VolumeId, node: NodeId) -> Option<Duration> {
         self.stalls.get(&(volume, node)).map(|stall| stall.length)
+    }
+
+    /// The time since an operator has removed this lost replica.
+    pub(super) fn since_discard(&self, volume: VolumeId, node: NodeId, now: Duration) -> Option<Duration> {
+        self.discards.get(&(volume, node)).map(|since| now.saturating_sub(*since))
     }
 
     /// True if a replica has made no progress for a long time, whatever the cause.

@@ -221,8 +221,8 @@ impl Round<'_> {
             });
         }
         if volume.replicas.len() < copies {
-            let waited =
-                self.state.wish(volume).discarded.and_then(|node| self.memory.stall(volume.id, node));
+            let discarded = self.state.wish(volume).discarded;
+            let waited = discarded.and_then(|node| self.memory.since_discard(volume.id, node, self.now));
             if waited
                 .zip(self.restore_after(volume))
                 .is_some_and(|(it, after)| it < after.min(OWN_CHOICE_TIMEOUT))

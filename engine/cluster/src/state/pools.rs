@@ -213,9 +213,12 @@ pub struct PoolLimits {
     pub warn_percent: u32,
 }
 
+/// The default of [`PoolLimits::warn_percent`].
+pub(crate) const WARN_PERCENT: u32 = 90;
+
 impl Default for PoolLimits {
     fn default() -> Self {
-        Self { overbook_percent: 0, warn_percent: 90 }
+        Self { overbook_percent: 0, warn_percent: WARN_PERCENT }
     }
 }
 

@@ -54,12 +54,10 @@ pub struct Had {
 #[serde(rename_all = "snake_case")]
 pub enum Former {
     /// Those of a backup plan.
-    Plan(Box<PlanSettings>),
-    /// Those of a backup plan that covers the volumes with some labels.
-    LabelPlan {
+    Plan {
         /// Its name.
         name: String,
-        /// The labels.
+        /// The labels of the volumes that it covers; none if it names its volumes.
         labels: Labels,
         /// Its other settings.
         settings: Box<PlanSettings>,
@@ -79,11 +77,7 @@ impl Former {
     /// The settings of the plan with this name.
     #[must_use]
     pub fn of_plan(name: &str, labels: &Labels, settings: &PlanSettings) -> Self {
-        let settings = Box::new(settings.clone());
-        if labels.is_empty() {
-            return Self::Plan(settings);
-        }
-        Self::LabelPlan { name: name.into(), labels: labels.clone(), settings }
+        Self::Plan { name: name.into(), labels: labels.clone(), settings: Box::new(settings.clone()) }
     }
 }
 

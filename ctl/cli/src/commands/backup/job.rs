@@ -2,7 +2,6 @@
 //!
 //! The previous bookmark goes only when the new backup is whole. So wherever a run ends, the next one finds a base.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -118,10 +117,7 @@ pub(super) fn preview(
         directory.record_history();
     }
     let mut terms = terms.clone();
-    if let (Owner::Hand, Some(keep)) = (&terms.owner, &terms.keep) {
-        let ids = BTreeSet::from_iter(evidence.iter().map(|it| it.record.id.clone()));
-        terms.owner = directory.manifest().owner_by_hand(keep, &Vec::from_iter(ids));
-    }
+    directory.manifest().find_script(&mut terms, evidence.iter().map(|it| &it.record.id));
     let pruning = Pruning::of(&directory.listing(), &terms, &evidence, when::now());
     let times = Vec::from_iter(pruning.removed.iter().map(|time| when::shown(*time)));
     let removed = format!("{removes} {} of the backups: those of {}", times.len(), times.join(", "));

@@ -283,7 +283,7 @@ fn check_own_mount(invocation: &Invocation, plan: &PlanView, group: &GroupView) 
     let own = Path::new(place).canonicalize()?.display().to_string();
     if known.any(|it| it.holding.mount.as_ref() == Some(&own)) && record::mount_of(place) != Some(own) {
         bail!(
-            "{place} was a mount point, and is empty now; mount it, or remove that directory to begin anew"
+            "{place} was a mount point, and is empty now; mount it, or remove that directory to start again"
         );
     }
     Ok(())

@@ -266,7 +266,7 @@ impl TakeArgs {
         if !self.yes && directory.manifest().has_second_script(keep, &ids) {
             directory.change(|manifest| manifest.part_scripts(&ids))?;
         }
-        terms.owner = directory.manifest().owner_by_hand(keep, &ids);
+        directory.manifest().find_script(terms, ids.iter());
         job.owner = terms.owner.clone();
         Ok(())
     }
@@ -282,21 +282,24 @@ impl TakeArgs {
             return Some(text.into());
         }
         let is_meant = |image: &Image| job.volumes.iter().any(|volume| volume.id == image.volume_id);
-        let mut alike = directory.listing().backups;
-        alike.retain(|backup| {
+        let kept = || directory.manifest().groups().filter(|backup| backup.0.iter().all(|it| it.kept));
+        let is_own = |backup: Backup<'_>| {
+            backup.0.len() == job.volumes.len() && backup.0.iter().all(|it| is_meant(it) && terms.owns(it))
+        };
+        if kept().any(is_own) {
+            return None;
+        }
+        let is_alike = |backup: &Backup<'_>| {
             let owner = backup.0[0].owner.as_ref();
             let are_timers = self.every.is_some() && matches!(owner, Some(Owner::Timer(_)));
             backup.0.iter().any(is_meant) && (are_timers || owner == Some(&terms.owner))
-        });
-        let is_own = |backup: &Backup<'_>| {
-            backup.0.len() == job.volumes.len() && backup.0.iter().all(|it| is_meant(it) && terms.owns(it))
         };
+        let count = kept().filter(is_alike).count();
         let what = if self.every.is_some() { "timer with another --every or" } else { "command with" };
-        (!alike.is_empty() && !alike.iter().any(is_own)).then(|| {
+        (count > 0).then(|| {
             format!(
-                "\n{} backups are of a {what} other volumes. If that has ended, they stay until \
-                 `blkrepl backup delete`",
-                alike.len()
+                "\n{count} backups are of a {what} other volumes. If that has ended, they stay until `blkrepl backup \
+                 delete`"
             )
         })
     }

@@ -59,7 +59,7 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
     }
     let first = present.first().copied().map_or_else(|| newcomer(ops, &state), Ok)?;
     let mut text =
-        format!("volume {name} has no usable copy, and begins anew on {}", state.node_label(first));
+        format!("volume {name} has no usable copy, and gets a blank one on {}", state.node_label(first));
     text.extend((!away.is_empty()).then(|| format!("; what {} holds of it is given up", labels(&away))));
     let unfinished = record.unfinished().map(|fill| fill.source);
     let mut steps =
@@ -89,19 +89,8 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
         cluster.submit(step).await?;
     }
     if let Err(error) = cluster.call(first, call(Renewal::Lead), RENEWAL_TIMEOUT).await {
-        // A copy that comes back must not pass for the blank one of a restore, which is overwritten without a snapshot.
-        if unfinished.is_none()
-            && matches!(&error, CallError::Refused(why) if why.kind != RefusalKind::Uncertain)
-            && cluster.catch_up().await.is_ok()
-            && ops.state().volumes.get(&volume).is_some_and(|now| now.lineage == record.lineage)
-        {
-            cluster
-                .submit(ClusterOp::SetFill {
-                    volume,
-                    unfinished: Some(fill.source),
-                    fill: record.fill.clone(),
-                })
-                .await?;
+        if matches!(&error, CallError::Refused(why) if why.kind != RefusalKind::Uncertain) {
+            take_back_fill(ops, record, request).await?;
         }
         return Err(error.into());
     }
@@ -115,6 +104,24 @@ pub(crate) async fn renew(ops: &Arc<Operations>, request: &VolumeRenew) -> Resul
     }
     cluster.catch_up().await?;
     Ok(done(cluster, volume, text))
+}
+
+/// Undoes the fill that this request has begun, unless the volume has got a blank replica. A copy that comes back must
+/// not pass for the blank one of a restore, which is overwritten without a snapshot.
+async fn take_back_fill(
+    ops: &Operations,
+    before: &VolumeRecord,
+    request: &VolumeRenew,
+) -> Result<(), Refusal> {
+    let volume = before.id;
+    if before.unfinished().is_none()
+        && ops.cluster.catch_up().await.is_ok()
+        && ops.state().volumes.get(&volume).is_some_and(|now| now.lineage == before.lineage)
+    {
+        let unfinished = Some(request.fill.source);
+        ops.cluster.submit(ClusterOp::SetFill { volume, unfinished, fill: before.fill.clone() }).await?;
+    }
+    Ok(())
 }
 
 /// The nodes whose replicas have failed or are blank, and those that do not answer. Fails if any other replica is left.

@@ -92,34 +92,7 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<D
             state.node_label(on)
         )));
     }
-    if is_dry {
-        return try_on(ops, &state, record, on, placing).await;
-    }
-    add_on(ops, &state, record, on, placing).await
-}
-
-/// Says what [`add_on`] would do.
-async fn try_on(
-    ops: &Arc<Operations>,
-    state: &ClusterState,
-    record: &VolumeRecord,
-    on: NodeId,
-    placing: Placing<'_>,
-) -> Result<Done, Refusal> {
-    let name = &record.name;
-    let on_name = state.node_label(on);
-    if record.replica(on).is_some() {
-        return Ok(dry_run(
-            &ops.cluster,
-            record,
-            format!("volume {name} has a replica on {on_name} already"),
-        ));
-    }
-    let (location, warning) = examine(&ops.cluster, state, record, on, placing).await?;
-    room::release(&ops.cluster, &[on], name).await;
-    ops.cluster.judge(Purpose::Missing.command(state, record, on, location))?;
-    let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
-    Ok(dry_run(&ops.cluster, record, format!("volume {name} would get a replica on {on_name}{warning}")))
+    add_on(ops, &state, record, on, placing, is_dry).await
 }
 
 /// Adds the replica unless it exists, and says how far it is.
@@ -129,23 +102,37 @@ async fn add_on(
     record: &VolumeRecord,
     on: NodeId,
     placing: Placing<'_>,
+    is_dry: bool,
 ) -> Result<Done, Refusal> {
     let id = record.id;
     let name = &record.name;
     let on_name = state.node_label(on);
+    if is_dry && record.replica(on).is_some() {
+        return Ok(dry_run(
+            &ops.cluster,
+            record,
+            format!("volume {name} has a replica on {on_name} already"),
+        ));
+    }
     if record.member(on).is_some_and(|member| state.is_newest(member)) {
         return Ok(done(&ops.cluster, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
         let (location, warning) = examine(&ops.cluster, state, record, on, placing).await?;
         let op = Purpose::Missing.command(state, record, on, location);
+        let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
+        if is_dry {
+            room::release(&ops.cluster, &[on], name).await;
+            ops.cluster.judge(op)?;
+            let text = format!("volume {name} would get a replica on {on_name}{warning}");
+            return Ok(dry_run(&ops.cluster, record, text));
+        }
         if is_overtaken(&ops.cluster, op).await? {
             return Ok(changing(&ops.cluster, record).going());
         }
         if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
             return Err(not_shown(name, "the new replica"));
         }
-        let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
         let text = format!("volume {name} gets a replica on {on_name}{warning}");
         ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));
         return Ok(done(&ops.cluster, id, text).going());

@@ -311,10 +311,9 @@ impl Restore<'_> {
         services: &mut Vec<String>,
     ) -> Result<Vec<Ranges>> {
         let lost = Vec::from_iter(parts.iter().zip(volumes).filter(|(_, volume)| is_lost(status, volume)));
-        let known = self.directory.listing().problems;
         for (part, _) in &lost {
             // What is left of the replicas may be better than a damaged backup.
-            if self.args.lost || known.contains_key(&*part.image.file) {
+            if self.args.lost || self.directory.listing().problems.contains_key(&*part.image.file) {
                 let mut count =
                     counter(self.job, format!("checking the backup of {}", part.name), &part.reader);
                 let see = |run| {
