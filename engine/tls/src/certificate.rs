@@ -53,9 +53,13 @@ impl Key {
     /// The text is not a private key in PEM form.
     pub fn from_pem(pem: &str) -> Result<Self, TlsError> {
         // Drop the parsers' messages, because they may quote the key.
-        let key = KeyPair::from_pem(pem).ok().map(Self);
-        key.or_else(|| Self::from_der(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?))
-            .ok_or_else(|| TlsError::material("this is no private key in PEM form"))
+        if let Ok(key) = KeyPair::from_pem(pem) {
+            return Ok(Self(key));
+        }
+        let der = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+            .map_err(|_| TlsError::material("this is no private key in PEM form"))?;
+        Self::from_der(&der)
+            .ok_or_else(|| TlsError::material("this is no private key of ECDSA P-256 with a named curve"))
     }
 
     pub(super) fn from_der(key: &PrivateKeyDer<'_>) -> Option<Self> {

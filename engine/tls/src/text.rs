@@ -1,7 +1,6 @@
 //! Decodes the files of keys and certificates, tokens, and the list of nodes in a client's folder.
 //!
-//! All that counts in them is ASCII. So unlike a config, they need not be refused for a comment in Latin-1, or for the
-//! UTF-16 that PowerShell writes.
+//! All that counts in them is ASCII. So unlike a config, they are never refused for their encoding.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -69,6 +68,16 @@ pub fn read(input: impl Read) -> io::Result<String> {
     Ok(decode(&bytes))
 }
 
+/// The token in a file's `text`, without the lines that are comments. A mail program may have broken its line.
+#[must_use]
+pub fn token(text: &str) -> String {
+    text.lines()
+        .filter(|line| !line.starts_with('#'))
+        .flat_map(str::chars)
+        .filter(char::is_ascii_graphic)
+        .collect()
+}
+
 /// [Reads](read) a file.
 ///
 /// # Errors
@@ -93,6 +102,7 @@ mod tests {
             }
         }
         assert_eq!(decode(b"# Z\xfcrich\nc"), "# Z\u{fffd}rich\nc");
+        assert_eq!(token(&decode(b"# Z\xfcrich\r\nab \r\n cd\n  # n2")), "abcd");
     }
 
     proptest! {

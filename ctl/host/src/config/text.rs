@@ -47,11 +47,18 @@ pub fn decode(bytes: &[u8]) -> Result<String, InvalidValue> {
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, InvalidValue> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+    std::str::from_utf8(bytes).map(str::to_owned).or_else(|error| {
+        let text = String::from_utf8_lossy(bytes);
+        // A comment in Latin-1 changes no value.
+        let is_certain =
+            |all: toml::Table| !all.is_empty() && !format!("{all:?}").contains(char::REPLACEMENT_CHARACTER);
+        if text.parse().is_ok_and(is_certain) {
+            return Ok(text.into_owned());
+        }
         let line = 1 + bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
-        InvalidValue(format!(
+        Err(InvalidValue(format!(
             "line {line} has a character that is not in UTF-8; save the file as UTF-8 and try again"
-        ))
+        )))
     })
 }
 
@@ -146,6 +153,7 @@ mod tests {
             assert_eq!(decode(&bytes).as_deref(), Ok(TEXT));
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
+        assert_eq!(decode(b"a = 1 # Z\xfcrich").as_deref(), Ok("a = 1 # Z\u{fffd}rich"));
     }
 
     #[test]
@@ -155,6 +163,9 @@ mod tests {
         let half_a_pair = [0xff, 0xfe, 0x3d, 0xd8, 0x20, 0x00];
         for (bytes, said) in [
             (&b"a\nb\n\xe4 = 1"[..], "line 3 "),
+            (b"a = '''\n# \xe4'''", "line 2 "),
+            (b"[a]\n'\xe4' = 1", "line 2 "),
+            (b"#secr\xe9t", "line 1 "),
             (&unmarked, "zero bytes"),
             (cut, "UTF-16"),
             (&half_a_pair, "UTF-16"),

@@ -222,10 +222,8 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
     let file = file.filter(|file| *file != Path::new("-"));
     let name = file.map_or_else(|| "the standard input".into(), |file| file.display().to_string());
     let text = file.map_or_else(|| read(std::io::stdin()), read_file);
-    let mut text = text.with_context(|| format!("cannot read {name}"))?;
-    // A mail program may have broken the line.
-    text.retain(|c| c.is_ascii_graphic());
-    text.parse().map_err(|why| anyhow::anyhow!("{name}: {why}"))
+    let text = text.with_context(|| format!("cannot read {name}"))?;
+    blkrepl_tls::text::token(&text).parse().map_err(|why| anyhow::anyhow!("{name}: {why}"))
 }
 
 /// Removes the config that an earlier `join` wrote for this name, so that the command can be repeated with corrected
