@@ -135,11 +135,11 @@ impl Volume {
 
     /// Each block that is not stable keeps its new content only if `keeps` says so.
     pub(super) fn lose_cache(&mut self, mut keeps: impl FnMut() -> bool) {
-        self.live
-            .iter_mut()
-            .zip(&self.stable)
-            .filter(|_| !keeps())
-            .for_each(|(live, stable)| *live = *stable);
+        for (live, stable) in self.live.iter_mut().zip(&self.stable) {
+            if !keeps() {
+                *live = *stable;
+            }
+        }
         self.flush();
     }
 }
