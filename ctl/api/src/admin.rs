@@ -84,6 +84,11 @@ impl Admin {
 
     /// The status of one volume.
     pub fn volume(&self, name: &str) -> Result<VolumeView, Refusal> {
+        if request::id_in(name).is_some() {
+            return Err(Refusal::invalid(format!(
+                "this command takes the name of a volume; `blkrepl volume show {name}` tells it"
+            )));
+        }
         let mut volumes = self.partial_status(&[name])?.volumes;
         if volumes.is_empty() {
             // The refusal names the volumes that exist.
@@ -94,6 +99,13 @@ impl Admin {
             .find(|volume| volume.name == name)
             .cloned()
             .ok_or_else(|| Refusal::unknown_volume(name, volumes.iter().map(|volume| volume.name.as_str())))
+    }
+
+    /// As [`Self::volume`], for a command that passes `text` on only in requests, which also take an id.
+    pub fn volume_by_name_or_id(&self, text: &str) -> Result<VolumeView, Refusal> {
+        let Some(id) = request::id_in(text) else { return self.volume(text) };
+        let found = self.partial_status(&[text])?.volumes.into_iter().find(|it| it.id == id.to_string());
+        found.ok_or_else(|| Refusal::unknown_volume_id(id))
     }
 
     /// The snapshots and bookmarks of a volume.

@@ -1,6 +1,7 @@
 //! Why a request is refused or fails: a kind for programs, a text for people.
 
 use blkrepl_core::replica::CommandError;
+use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -105,6 +106,12 @@ impl Refusal {
     pub fn unknown_node<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Self {
         let known = Vec::from_iter(known).join(", ");
         RefusalKind::NotFound.with(format!("no node is named '{name}'; there are: {known}"))
+    }
+
+    /// No volume has this id.
+    #[must_use]
+    pub fn unknown_volume_id(id: VolumeId) -> Self {
+        RefusalKind::NotFound.with(format!("no volume has the id {id}"))
     }
 
     /// The refusal for a name that no volume has. `known` are the names of all volumes.

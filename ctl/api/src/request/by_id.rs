@@ -76,8 +76,10 @@ impl super::Request {
             }
         };
         self.change_volume_names(&mut replace);
-        if let Self::VolumeCreate(create) = self {
-            create.from.change_each(&mut replace);
+        match self {
+            Self::VolumeCreate(create) => create.from.change_each(&mut replace),
+            Self::BackupPlan(request) => request.plan.volumes.change_each(&mut replace),
+            _ => {}
         }
     }
 }
@@ -96,6 +98,7 @@ mod tests {
         let lines = |name: &str| {
             [
                 json!({"op": "move", "volume": name, "to": known}),
+                json!({"op": "backup_plan", "name": "nightly", "plan": {"volumes": [name]}}),
                 json!({"op": "snapshot_list", "volume": name}),
                 json!({"op": "partial_status", "volumes": [name, unknown, "id:x", "other"]}),
                 json!({"op": "client_add", "client": "web", "volumes": {name: "read_only"}}),

@@ -23,7 +23,7 @@ pub fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume
         return Ok(volume);
     }
     if let Some(id) = id_in(name) {
-        return Err(RefusalKind::NotFound.with(format!("no volume has the id {id}")));
+        return Err(Refusal::unknown_volume_id(id));
     }
     if let Some(renamed) = renamed_from(state, name).next() {
         return Err(RefusalKind::NotFound.with(format!("volume {name} is named {} now", renamed.name)));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::snapshots::{PointName, text};
-use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, render, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
@@ -89,13 +89,13 @@ impl SnapshotRollbackArgs {
 
 /// Fails if the volume's last rollback has left out a part of the snapshot. Only the primary's events tell that.
 fn check_complete(invocation: &Invocation, volume: &str) -> Result<(), Refusal> {
-    let primary = invocation.volume(volume)?.primary;
+    let VolumeView { name, primary, .. } = invocation.volume_by_name_or_id(volume)?;
     let events =
         primary.and_then(|node| invocation.ask(&request::EventsOf { node }).ok()).unwrap_or_default();
     let ends = [EventKind::RolledBack, EventKind::RollbackIncomplete];
-    match events.iter().rfind(|event| event.volume.as_deref() == Some(volume) && ends.contains(&event.kind)) {
+    match events.iter().rfind(|event| event.volume.as_ref() == Some(&name) && ends.contains(&event.kind)) {
         Some(end) if end.kind == EventKind::RollbackIncomplete => {
-            Err(Refusal::failed(format!("volume {volume}: {}", end.text)))
+            Err(Refusal::failed(format!("volume {name}: {}", end.text)))
         }
         _ => Ok(()),
     }

@@ -32,7 +32,7 @@ impl VolumeResizeArgs {
             NewSize::To(size) => size,
             NewSize::By(more) => {
                 invocation.catch_up_or_fail()?;
-                invocation.volume(&self.volume)?.size.saturating_add(more)
+                invocation.volume_by_name_or_id(&self.volume)?.size.saturating_add(more)
             }
         };
         invocation.change_volume(

@@ -20,7 +20,7 @@ pub(crate) struct VolumeShowArgs {
 impl VolumeShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         invocation.catch_up_or_warn();
-        let volume = invocation.volume(&self.volume)?;
+        let volume = invocation.volume_by_name_or_id(&self.volume)?;
         invocation.print(&volume, || render::volume(&volume))
     }
 }

@@ -160,11 +160,7 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
         })
     }?;
     let view = if waits { watch(invocation, view)? } else { view };
-    let has_majority = || {
-        invocation
-            .status()
-            .is_ok_and(|all| all.volumes.iter().any(|v| v.name == name && v.replicas.len() > 2))
-    };
+    let has_majority = || invocation.volume_by_name_or_id(name).is_ok_and(|volume| volume.replicas.len() > 2);
     let is_bad =
         |range: &RangeView| range.flaw == FlawWord::Corrupt && !range.repaired && range.node == range.primary;
     let failure = if waits || args.status {
@@ -213,7 +209,7 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
 
 /// Adds the snapshots that have lost a part. All copies agree on that, so a verification alone would pass them.
 fn with_damaged_snapshots(invocation: &Invocation, name: &str, mut output: VerifyOutput) -> VerifyOutput {
-    let volume = invocation.volume(name).ok();
+    let volume = invocation.volume_by_name_or_id(name).ok();
     let summary = volume.and_then(|volume| volume.snapshots?.points);
     let points =
         summary.and_then(|summary| summary.last_damaged).and_then(|_| invocation.snapshots(name).ok());

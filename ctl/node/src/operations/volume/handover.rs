@@ -127,9 +127,14 @@ async fn carry_out(
             }
         }
     };
+    let mut states = cluster.control.cluster_state();
+    let deleted = async { states.wait_for(|state| !state.volumes.contains_key(&record.id)).await.is_ok() };
     tokio::select! {
         biased;
         _ = decided => {}
+        true = deleted => {
+            return Err(RefusalKind::NotFound.with(format!("volume {} was deleted meanwhile", record.name)));
+        }
         () = repeat => {}
     }
     after.ok_or_else(|| not_shown(&record.name, if to.is_some() { "the move" } else { "the demotion" }))
