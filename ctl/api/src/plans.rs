@@ -14,7 +14,7 @@ use crate::protection::is_in_future;
 use crate::refusal::Refusal;
 use crate::size::bytes;
 use crate::table::table;
-use crate::time::{exact_span, parse_period, span};
+use crate::time::{exact_span, parse_interval, parse_period, span};
 
 /// Most files in a chain of backups. The next backup after that is a full image.
 pub const CHAIN_MAX: usize = 64;
@@ -166,6 +166,18 @@ impl PlanSpec {
         format!("a full image {full}, a check every {check}, {rate}")
     }
 
+    /// Two lines with all that it does. The verbs are such as "backs up" and "keeps".
+    pub fn summary(&self, backs_up: &str, keeps: &str) -> String {
+        let to = &self.settings.to;
+        format!(
+            "{backs_up} {} to {to} every {}, and {keeps} {}\n{}",
+            self.subject(),
+            self.rhythm(),
+            self.kept(),
+            self.upkeep()
+        )
+    }
+
     /// What it keeps, such as "7x1d" or "all".
     pub fn kept(&self) -> String {
         self.settings.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string)
@@ -178,6 +190,14 @@ impl PlanSpec {
 /// The text is neither.
 pub fn parse_keep(text: &str) -> Result<Option<Retention>, Refusal> {
     Ok((!text.trim().eq_ignore_ascii_case("all")).then(|| text.parse::<Retention>()).transpose()?)
+}
+
+/// Reads the time between two backups, in seconds. The caller checks it against [`EVERY_S`].
+///
+/// # Errors
+/// The text is no time. A number below 60 needs a unit, because it may be meant as hours or days.
+pub fn parse_every(text: &str) -> Result<u64, Refusal> {
+    parse_interval(text, 60)
 }
 
 /// How often backups get a full image, or are checked, as an operator has written it.
@@ -194,8 +214,11 @@ impl Cycle {
     /// # Errors
     /// The text is no time with a unit.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
+        if is_off(text) {
+            return Err(Refusal::invalid("this cannot be turned off; give a time of up to 366d"));
+        }
         let has_unit_m =
-            text.trim().strip_suffix('m').is_some_and(|count| count.trim().parse::<u64>().is_ok());
+            text.trim().strip_suffix('m').is_some_and(|count| count.trim().parse::<f64>().is_ok());
         Ok(Self { seconds: parse_period(text)?, has_unit_m })
     }
 
@@ -225,7 +248,7 @@ impl Cycle {
         if !self.has_unit_m || self.seconds == 0 || self.seconds >= interval_s {
             return Ok(());
         }
-        let count = self.seconds / 60;
+        let count = self.seconds as f64 / 60.0;
         Err(Refusal::invalid(format!(
             "{name} {count}m is less than the {} between two backups; write {count}mo for months, or {count}min for \
              minutes",
@@ -330,6 +353,7 @@ mod tests {
             check("1m", 86_400).unwrap_err().text,
             "--full-every 1m is less than the 1d between two backups; write 1mo for months, or 1min for minutes"
         );
+        assert!(check("1.5m", 86_400).unwrap_err().text.contains("write 1.5mo"));
         for (text, interval) in
             [("1min", 86_400), ("1mo", 86_400), ("30m", 600), ("1h30m", 86_400), ("0m", 60)]
         {

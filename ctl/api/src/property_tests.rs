@@ -61,6 +61,7 @@ fn request() -> impl Strategy<Value = Request> {
                     owner: None,
                     allow
                 },
+                dry_run: sharing.is_some(),
                 volume
             })
         ),

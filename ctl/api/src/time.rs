@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use blkrepl_cluster::plans::EVERY_S;
 use blkrepl_cluster::state::TIMEOUT_MAX;
 
 use crate::refusal::Refusal;
@@ -57,14 +58,34 @@ pub fn parse_time(text: &str, longest: Duration) -> Result<Option<Duration>, Ref
     Ok(seconds.or(with_unit_up_to(text, longest)?))
 }
 
-/// The parser of an option that needs a unit, because a bare number may be meant as days. Drops fractions of a second.
+/// The parser of an option that needs a unit, because a bare number may be meant as days. Drops fractions of a second,
+/// but gives 0 only for no time at all, which turns some options off.
 ///
 /// # Errors
 /// The text is no time with a unit.
 pub fn parse_period(text: &str) -> Result<u64, Refusal> {
-    let time =
-        with_unit(text)?.ok_or_else(|| Refusal::invalid("give a time with a unit, such as 10m, 24h or 90d"));
-    Ok(time?.as_secs())
+    with_unit(text)?.map(whole_seconds).ok_or_else(needs_unit)
+}
+
+fn whole_seconds(time: Duration) -> u64 {
+    if time.is_zero() { 0 } else { time.as_secs().max(1) }
+}
+
+/// The parser of the time between two backups or two passes of a mirror, in seconds. The caller checks the range.
+///
+/// # Errors
+/// The text is no time, or a number without a unit that is below `bare_min`, and so may be meant as hours or days.
+pub fn parse_interval(text: &str, bare_min: u64) -> Result<u64, Refusal> {
+    match text.trim().parse() {
+        Ok(seconds) if seconds >= bare_min => Ok(seconds),
+        _ => with_unit_up_to(text, Duration::from_secs(*EVERY_S.end()))?
+            .map(whole_seconds)
+            .ok_or_else(needs_unit),
+    }
+}
+
+fn needs_unit() -> Refusal {
+    Refusal::invalid("give a time with a unit, such as 10m, 24h or 90d")
 }
 
 /// The parser of an option that counts whole milliseconds.
@@ -163,6 +184,14 @@ mod tests {
         }
         assert_eq!([MONTH_S, 3 * MONTH_S].map(exact_span), ["1month", "3months"]);
         assert_eq!(parse_period(&exact_span(MONTH_S)), Ok(MONTH_S));
+    }
+
+    #[test]
+    fn an_interval_takes_no_small_number_without_a_unit_and_is_never_rounded_to_nothing() {
+        let read = |text| parse_interval(text, 60).ok();
+        assert_eq!(["3600", "30M", "7s", "500ms"].map(read), [3600, 1800, 7, 1].map(Some));
+        assert_eq!(["7", "6M", "soon"].map(read), [None; 3]);
+        assert_eq!(["500ms", "0s"].map(parse_period), [Ok(1), Ok(0)]);
     }
 
     #[test]

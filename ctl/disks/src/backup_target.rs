@@ -95,11 +95,26 @@ pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String>
         Err(error) if error.kind() == ErrorKind::InvalidInput && read(dir)?.as_ref() == Some(&mark) => {
             Ok(mark)
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(io::Error::other(format!(
-            "cannot make {shown}, because the directory above it is missing; mount or make that first"
-        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(lacks_parent(dir)),
         Err(error) => Err(io::Error::other(format!("cannot write to {shown}: {error}"))),
     }
+}
+
+/// Fails where [`claim`] would, as far as that is known without a write. Returns the mark that `dir` has.
+///
+/// # Errors
+/// The file system seems not to be mounted.
+pub fn try_claim(dir: &Path) -> io::Result<Option<String>> {
+    let found = read(dir)?;
+    boot_mounts::check_mounted(dir)?;
+    if dir.parent().is_some_and(Path::is_dir) { Ok(found) } else { Err(lacks_parent(dir)) }
+}
+
+fn lacks_parent(dir: &Path) -> io::Error {
+    io::Error::other(format!(
+        "cannot make {}, because the directory above it is missing; mount or make that first",
+        dir.display()
+    ))
 }
 
 #[cfg(test)]

@@ -34,6 +34,14 @@ fn an_id_follows_its_volume_and_never_means_the_next_one_with_that_name() {
         run("volume create db --size 4MiB --replicas n1")?;
         ensure!(watched(&admin, &first)? == ["old"] && watched(&admin, "db")? == ["db"]);
         ensure!(admin.partial_status(&[&first])?.volume("old").is_some());
+        for line in
+            ["snapshot create ID@s", "snapshot rollback ID@s --yes", "snapshot delete ID@s", "volume show ID"]
+        {
+            run(&line.replace("ID", &first))?;
+        }
+        run(&format!("volume set {first} --label app=shop --dry-run"))?;
+        ensure!(admin.volume("old")?.labels.is_empty());
+        ensure!(run(&format!("volume set {first} --peer-timeout 1ms --dry-run")).is_err());
 
         let delete = VolumeDelete { volume: first.clone(), lost: false, keep_pinned: false, dry_run: false };
         admin.ask(&delete)?;

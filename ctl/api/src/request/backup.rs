@@ -101,6 +101,9 @@ pub struct BackupPlan {
     /// The plan that this one replaces. It hands on the mark of its directory, which may be unmounted now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<String>,
+    /// Only check the request. Needs feature level 13.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Remove a backup plan. Its backups stay.

@@ -208,7 +208,7 @@ requests! {
     BackupAncestry { directory, ids } -> Vec<AncestryView>, Inspect, FullNode, Operators;
     BackupDid { directory, ids, deed: _, had: _, copy_of } -> Done, Change, FullNode, Operators;
     BackupForget { volume, place } -> Done, Change, FullNode, Operators;
-    BackupPlan { name, plan, replaced, confirmed, former } -> Done, Change, FullNode, Local;
+    BackupPlan { name, plan, replaced, confirmed, former, dry_run } -> Done, Change, FullNode, Local;
     BackupUnplan { name } -> Done, Change, FullNode, Operators;
     BackupPlans { name } -> Vec<PlanView>, Look(Nowhere), AnyNode, Operators;
     BackupRequire { on } -> Done, Change, FullNode, Operators;
@@ -241,7 +241,7 @@ requests! {
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode, Provisioners;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode, Local;
     VolumeCopies { volume, copies, nodes, pool, dry_run } -> Done, Change, FullNode, Provisioners;
-    VolumeSet { volume, spec } -> Done, Change, FullNode, Provisioners;
+    VolumeSet { volume, spec, dry_run } -> Done, Change, FullNode, Provisioners;
     SnapshotSchedule { volumes, service, keep, freeze } -> Done, Change, FullNode, Operators;
     SnapshotUnschedule { volumes } -> Done, Change, FullNode, Operators;
     SnapshotSchedules { volumes } -> Vec<ScheduleView>, Look(Nowhere), AnyNode, Operators;

@@ -171,6 +171,10 @@ pub struct VolumeSet {
     #[command(flatten)]
     #[serde(flatten, deserialize_with = "VolumeSpec::take")]
     pub spec: VolumeSpec,
+    /// Only check the request. Needs feature level 13.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[arg(skip)]
+    pub dry_run: bool,
 }
 
 /// Reserve, enlarge or give up the snapshot space of a volume.

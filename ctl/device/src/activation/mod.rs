@@ -121,7 +121,7 @@ fn undo(admin: &Admin, slot: &Slot, before: &VolumeView, purpose: &Purpose) -> R
 fn set_follow_writer(admin: &Admin, volume: &VolumeView, is_on: bool) -> Result<(), Refusal> {
     let options = OptionsChange { follow_writer: Some(is_on), ..OptionsChange::default() };
     let spec = VolumeSpec { options, ..VolumeSpec::default() };
-    admin.ask(&VolumeSet { volume: volume.name.clone(), spec }).map(drop)
+    admin.ask(&VolumeSet { volume: volume.name.clone(), spec, dry_run: false }).map(drop)
 }
 
 /// Returns the volume as it was before, unless the disk was active already.

@@ -22,8 +22,16 @@ fn a_rule_removes_only_its_owners_backups_and_a_changed_one_waits_for_a_yes() {
         must("backup vol0 --to DIR --keep 1x1s")?;
         ensure!(count >= 3 && of_plan()? == count && owned(dir, "timer 1d")? == 1, "{:?}", listed(dir)?);
         std::os::unix::fs::symlink(dir, top.join("link"))?;
-        let second = command(cluster, "n1", &top.join("link"), "backup plan other --volumes vol0 --to DIR");
-        refused(&finish(second)?, &["only one plan"])?;
+        let file = top.join("cluster.toml");
+        for (to, why) in [("link", "only one plan"), ("no/such", "above it is missing")] {
+            let to = top.join(to);
+            for flag in [" --dry-run", ""] {
+                let line = format!("backup plan other --volumes vol0 --to DIR{flag}");
+                refused(&finish(command(cluster, "n1", &to, &line))?, &[why])?;
+            }
+            fs::write(&file, format!("[backup.other]\nvolumes = 'vol0'\nto = '{}'", to.display()))?;
+            refused(&finish(command(cluster, "n1", &file, "apply DIR --dry-run"))?, &[why])?;
+        }
 
         for flag in [" --dry-run", ""] {
             let told = must(&format!("backup plan vol0 --keep 1x1s{flag}"))?;

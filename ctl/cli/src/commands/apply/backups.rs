@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::request::{BackupPlan, BackupRequire, BackupUnplan};
 use blkrepl_cluster::Level;
 
@@ -46,16 +47,25 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             );
         }
         if old != Some(plan) {
-            draft.step(Step::Change(
-                BackupPlan {
-                    name: name.clone(),
-                    plan: plan.clone(),
-                    replaced: false,
-                    confirmed: false,
-                    former: formers.remove(name),
-                }
-                .into(),
-            ));
+            if plan.settings.freeze {
+                draft.need_services_to_freeze(&["backup", name], &plan.volumes);
+            }
+            let former = formers.remove(name);
+            let request = BackupPlan {
+                name: name.clone(),
+                plan: plan.clone(),
+                replaced: false,
+                confirmed: false,
+                former,
+                dry_run: false,
+            };
+            if has_grace && can_be_tried(draft, name, plan) {
+                let mut trial = BackupPlan { dry_run: true, ..request.clone() };
+                // The file may bring the service.
+                trial.plan.settings.freeze = false;
+                draft.plan.trials.push(trial.into());
+            }
+            draft.step(Step::Change(request.into()));
         }
     }
     let required = if draft.options.deletes { None } else { now.requires_backups };
@@ -65,4 +75,13 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         draft.need_level(&["health"], Level::PLANS);
         draft.step(Step::Change(BackupRequire { on }.into()));
     }
+}
+
+/// True if a node can judge the plan before the file's other steps: what it covers exists, and no other plan changes.
+fn can_be_tried(draft: &Draft<'_>, name: &str, plan: &PlanSpec) -> bool {
+    let now = &draft.present.setup;
+    let has_volumes = |service| now.services.get(service).is_some_and(|it| !it.spec.volumes.is_empty());
+    plan.volumes.iter().all(|volume| now.volumes.contains_key(volume))
+        && plan.service.as_ref().is_none_or(has_volumes)
+        && now.plans.iter().all(|(other, its)| other == name || draft.target.plans.get(other) == Some(its))
 }

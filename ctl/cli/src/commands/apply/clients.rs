@@ -72,6 +72,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             let request = VolumeSet {
                 volume: volume.clone(),
                 spec: VolumeSpec { allow: Some(allow), ..Default::default() },
+                dry_run: false,
             };
             draft.plan.steps.push(Step::Change(request.into()));
         }
@@ -124,7 +125,7 @@ pub(super) fn give_volumes(draft: &mut Draft<'_>) {
             }
             if owners.insert(volume, name) != Some(name.as_str()) {
                 let spec = VolumeSpec { owner: Some(name.clone()), ..VolumeSpec::default() };
-                draft.step(Step::Change(VolumeSet { volume: volume.clone(), spec }.into()));
+                draft.step(Step::Change(VolumeSet { volume: volume.clone(), spec, dry_run: false }.into()));
             }
         }
     }

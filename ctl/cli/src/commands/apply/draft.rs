@@ -26,7 +26,7 @@ pub(super) struct Options {
 /// What `apply` is going to do.
 pub(super) struct Plan {
     pub(super) report: Report,
-    /// Dry runs of the deletions that only a node can judge.
+    /// Dry runs of the steps that only a node can judge.
     pub(super) trials: Vec<Request>,
     pub(super) steps: Vec<Step>,
 }
@@ -80,6 +80,14 @@ impl Draft<'_> {
         if !self.target.volumes.contains_key(volume) {
             self.places
                 .wrong(path, format!("the file has no [volume.{volume}]; add it, or correct the name"));
+        }
+    }
+
+    /// The table at `path` freezes these volumes, which only their services can do.
+    pub(super) fn need_services_to_freeze(&mut self, path: &[&str], volumes: &[String]) {
+        let used = || self.target.services.values().flat_map(|service| &service.spec.volumes);
+        if let Some(volume) = volumes.iter().find(|volume| used().all(|used| used.name != **volume)) {
+            self.places.wrong(path, format!("`freeze` needs a service that uses volume {volume}"));
         }
     }
 

@@ -77,12 +77,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         if draft.present.status.feature_level < u32::from(Level::SNAPSHOTS) {
             draft.places.wrong(&path, "the cluster can take snapshots only once all nodes run this release");
         }
-        let services = || draft.target.services.values().flat_map(|service| &service.spec.volumes);
-        let unused = volumes.iter().find(|volume| services().all(|used| used.name != **volume));
-        if let Some(volume) = unused
-            && new.freeze
-        {
-            draft.places.wrong(&path, format!("`freeze` needs a service that uses volume {volume}"));
+        if new.freeze {
+            draft.need_services_to_freeze(&path, &volumes);
         }
         if now.get(first).is_some_and(|old| old.keep != new.keep) {
             draft.plan.report.remark(

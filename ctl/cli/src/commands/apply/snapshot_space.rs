@@ -4,6 +4,7 @@ use blkrepl_api::intent::limit_to_tell;
 use blkrepl_api::request::{SnapshotLimit, SnapshotSpace};
 use blkrepl_api::size::exact_size;
 use blkrepl_cluster::Level;
+use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_snapshots::STORE_SIZE_MIN;
 
 use super::draft::Draft;
@@ -70,6 +71,8 @@ fn resize(draft: &mut Draft<'_>, name: &str, had: u64, size: u64) {
             .wrong(&path, format!("snapshot space cannot shrink; write \"{}\" or more", exact_size(had)));
     } else if size < STORE_SIZE_MIN {
         draft.places.wrong(&path, too_small());
+    } else if size > VOLUME_SIZE_MAX {
+        draft.places.wrong(&path, format!("write \"{}\" or less", exact_size(VOLUME_SIZE_MAX)));
     }
     draft.step(Step::OnVolume(name.into(), request(false)));
 }

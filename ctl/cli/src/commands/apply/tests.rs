@@ -142,6 +142,7 @@ fn plans_and_the_schedule_of_a_service_are_made_changed_and_removed() {
         ("'shop'", "'web'", "no [service.web]"),
         ("service =", "volumes =", "no [volume.shop]"),
         ("freeze = true", "label = 'a=b'", "exactly one"),
+        ("service = 'shop'", "volumes = 'b'", "needs a service"),
         ("'/mnt/b/'", "'b'", "whole path"),
         ("backup.p", "backup.q", "another plan"),
     ] {
@@ -309,6 +310,7 @@ fn what_the_cluster_would_refuse_is_refused_beforehand() {
         ("[volume.db]\nsize = '1G'", "f, line 2, key volume.db.size: a volume cannot shrink"),
         ("[volume.db]\nsize = '2G'\ndurability = 'always'", "line 3, key volume.db.durability"),
         ("[volume.db]\nsize = '2G'\npeer_timeout = '1ms'", "line 3, key volume.db.peer_timeout"),
+        ("[volume.db]\nsize = '2G'\nsnapshot_space = '65TiB'", "line 3, key volume.db.snapshot_space"),
         ("[volume.a]\nsize = '2G'\nreplicas = 'n9'", "line 3, key volume.a.replicas: no node is named 'n9'"),
         ("[volume.a]\nsize = '2G'\nreplicas = 'n3'", "witness"),
         ("[service.a]\nvolumes = ['x']", "line 2, key service.a.volumes: the file has no [volume.x]"),

@@ -251,7 +251,7 @@ fn change_of(old: &Volume, new: &Volume) -> VolumeSpec {
 
 fn set(draft: &mut Draft<'_>, name: &str, spec: VolumeSpec) {
     if !spec.is_empty() {
-        draft.step(Step::Change(VolumeSet { volume: name.into(), spec }.into()));
+        draft.step(Step::Change(VolumeSet { volume: name.into(), spec, dry_run: false }.into()));
     }
 }
 

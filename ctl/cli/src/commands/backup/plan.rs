@@ -12,7 +12,6 @@ use blkrepl_api::labels::{Labels, parse_new};
 use blkrepl_api::plans::{self, Cycle, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
-use blkrepl_api::time::parse_period;
 use blkrepl_api::{Done, Refusal, StatusView, VolumeView, request, when};
 use blkrepl_backup::{Directory, Owner, Terms};
 use blkrepl_cluster::{Level, Retention};
@@ -72,7 +71,7 @@ struct Change {
     #[arg(long, value_name = "DIR", value_parser = local_path())]
     to: Option<PathBuf>,
     /// The time from one backup to the next [default: the shortest period of --keep, and at most 1d].
-    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    #[arg(long, value_name = "TIME", value_parser = plans::parse_every)]
     every: Option<u64>,
     /// A time of day at which a backup is due: in UTC, unless it ends with an offset such as +01:00 [default: 00:00].
     #[arg(long, value_name = "HH:MM", value_parser = when::parse_time_of_day)]
@@ -105,7 +104,7 @@ struct Change {
     /// Let a changed --keep remove backups at once.
     #[arg(long, short)]
     yes: bool,
-    /// Only say which backups the plan would remove. Change nothing.
+    /// Only check the plan, and say which backups it would remove. Change nothing.
     #[arg(long)]
     dry_run: bool,
 }
@@ -141,21 +140,21 @@ impl Change {
             has_plan: true,
         };
         let removals = |removes| removals(invocation, &plan, &terms, removes);
+        let request =
+            request::BackupPlan { name, plan: plan.clone(), replaced, confirmed: yes, former: None, dry_run };
         if dry_run {
             plan.check()?;
+            // A node of an earlier release cannot try a plan.
+            if invocation.partial_status(&[])?.feature_level >= Level::BRANCHES.into() {
+                invocation.ask(&request)?;
+            }
             let lines = removals("would remove").unwrap_or_else(|| "would remove no backup".into());
-            let done = Done::of_cluster(format!(
-                "would back up {} to {}, and keep {}\n{lines}",
-                plan.subject(),
-                plan.settings.to,
-                plan.kept()
-            ));
+            let done = Done::of_cluster(format!("{}\n{lines}", plan.summary("would back up", "keep")));
             return invocation.print(&done, || done.text.clone());
         }
         // Before the change, because with --yes the plan begins to remove at once.
         let lines = if looks { removals("the plan now removes") } else { None };
-        let mut done =
-            invocation.ask(&request::BackupPlan { name, plan, replaced, confirmed: yes, former: None })?;
+        let mut done = invocation.ask(&request)?;
         done.text.extend(lines.map(|lines| format!("\n{lines}")));
         invocation.print(&done, || done.text.clone())
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
-use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, backup_interval, parse_keep};
+use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, EVERY_S, backup_interval, parse_every, parse_keep};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::when;
-use blkrepl_api::{Refusal, RefusalKind, time};
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_backup::{Backup, Directory, Format, Image, Options, Owner, Surroundings, Survey, Terms, Wish};
 use blkrepl_host::args::any_path;
 use blkrepl_host::console;
@@ -23,9 +23,6 @@ use super::job::{Job, Taken, find_volumes, preview};
 use super::plan::Keep;
 use super::record::{self, Record};
 use crate::run::Invocation;
-
-/// The values of `--every`, in seconds.
-const EVERY_S: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;
 
 /// The flags of a backup. The required ones are missing if a command of `backup` follows instead.
 #[derive(Debug, Args)]
@@ -70,8 +67,17 @@ pub(super) struct TakeArgs {
     /// For timers: the command runs at this interval, such as 1d, perhaps on several nodes. It does nothing if such a
     /// run has made a backup in the directory within half that time. Once a week it checks the directory. Health
     /// warns when a backup is overdue.
-    #[arg(long, value_name = "TIME", value_parser = time::seconds(EVERY_S))]
+    #[arg(long, value_name = "TIME", value_parser = timer_interval)]
     every: Option<u64>,
+}
+
+fn timer_interval(text: &str) -> Result<u64, Refusal> {
+    let seconds = parse_every(text)?;
+    if EVERY_S.contains(&seconds) {
+        Ok(seconds)
+    } else {
+        Err(Refusal::invalid("give a time from 1s to 366d"))
+    }
 }
 
 /// Under this name, clap takes the list for one value.
@@ -93,7 +99,7 @@ impl TakeArgs {
     fn warn_of_minutes(&self) {
         let interval = backup_interval(self.every, self.keep.as_ref().and_then(Option::as_ref));
         if let Some(Err(why)) = self.full_every.map(|cycle| cycle.check("--full-every", interval)) {
-            console::err(format_args!("blkrepl: {why}"));
+            console::err(format_args!("blkrepl: warning: {why}"));
         }
     }
 

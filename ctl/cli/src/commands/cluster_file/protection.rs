@@ -7,7 +7,7 @@ use blkrepl_api::backups::place_of;
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::plans::{self, Cycle, PlanSettings, PlanSpec};
 use blkrepl_api::size::{exact_size, parse_rate};
-use blkrepl_api::time::{exact_span, parse_period};
+use blkrepl_api::time::{exact_span, parse_interval};
 use blkrepl_api::when::parse_time_of_day;
 use blkrepl_host::remote_place::check_local;
 use toml::Value;
@@ -59,7 +59,7 @@ pub(super) fn set_of_plan((plan, cycles): &mut (PlanSpec, Cycles), key: &str, va
             }
             settings.to = place_of(&text);
         }
-        "every" => settings.every_s = Some(parse_period(&text)?),
+        "every" => settings.every_s = Some(plans::parse_every(&text)?),
         "at" => settings.at_s = parse_time_of_day(&text)?,
         "keep" => settings.keep = plans::parse_keep(&names(value).map_or(text, |rules| rules.join(",")))?,
         "full_every" => {
@@ -99,8 +99,8 @@ pub(super) fn set_of_mirror(mirror: &mut Mirror, key: &str, value: &Value) -> Re
         "service" => mirror.service = Some(text),
         "volumes" => mirror.volumes = names(value)?,
         "standby" => mirror.is_standby = parse_switch(&text)?,
-        "every" => mirror.every_s = Some(parse_period(&text)?).filter(|every| *every != Mirror::EVERY_S),
-        "alert_after" => mirror.alert_after_s = Some(parse_period(&text)?),
+        "every" => mirror.every_s = Some(parse_interval(&text, 1)?).filter(|every| *every != Mirror::EVERY_S),
+        "alert_after" => mirror.alert_after_s = Some(parse_interval(&text, 1)?),
         "rate" => mirror.rate = parse_rate(&text)?,
         _ => bail!(unknown(mirror_keys(mirror).into_iter().map(|(key, _)| key))),
     }

@@ -8,6 +8,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind, request};
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_mirror::Token;
+use blkrepl_tls::text;
 use blkrepl_transfer::{NewVolume, create_volume, retold};
 use clap::{Args, ValueHint};
 
@@ -43,7 +44,7 @@ pub(crate) struct MirrorJoinArgs {
 impl MirrorJoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         let text = match self.token.as_str() {
-            "-" => blkrepl_tls::text::read(std::io::stdin()).context("cannot read the token")?,
+            "-" => text::token(&text::read(std::io::stdin()).context("cannot read the token")?),
             token => token.to_owned(),
         };
         // `mirror create --if-missing` prints no token once a site has joined.
@@ -82,7 +83,7 @@ impl MirrorJoinArgs {
     fn describe(&self, invocation: &Invocation, volume: &str) -> Result<()> {
         let spec = self.placement.request(volume, 0).whole_spec();
         if !spec.is_empty() {
-            invocation.ask(&request::VolumeSet { volume: volume.into(), spec })?;
+            invocation.ask(&request::VolumeSet { volume: volume.into(), spec, dry_run: false })?;
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::labels::{LabelChange, LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::{Done, Refusal, Request, VolumeSpec, render, request};
+use blkrepl_cluster::Level;
 use clap::Args;
 
 use crate::help::examples;
@@ -67,7 +68,7 @@ impl VolumeSetArgs {
         let spec = VolumeSpec { labels, ..self.request.spec.clone() };
         let volume = &self.request.volume;
         let has_others = !spec.is_empty();
-        let others = request::VolumeSet { volume: volume.clone(), spec };
+        let others = request::VolumeSet { volume: volume.clone(), spec, dry_run: self.confirm.is_dry_run() };
         if !has_others
             && self.copies.is_none()
             && self.snapshot_space.is_none()
@@ -76,10 +77,8 @@ impl VolumeSetArgs {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(Refusal::invalid(text).into());
         }
-        if has_others && self.confirm.is_dry_run() {
-            let text =
-                "--dry-run works only with --snapshot-space alone, or with --snapshot-limit or --copies";
-            return Err(Refusal::invalid(text).into());
+        if has_others && others.dry_run {
+            invocation.check_level(Level::JOBS, "try these settings with --dry-run")?;
         }
         // Each further request with its flag, as it is tried and as it is sent.
         let mut further: Vec<(&str, Request, Request)> = Vec::new();

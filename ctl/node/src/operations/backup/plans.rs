@@ -63,8 +63,17 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     cluster.judge(op(String::new()))?;
     let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
-    let mark = match old.filter(|old| old.settings.to == to && !request.replaced) {
-        Some(old) => old.mark.clone(),
+    let kept_mark = old.filter(|old| old.settings.to == to && !request.replaced).map(|old| old.mark.clone());
+    if request.dry_run {
+        if kept_mark.is_none()
+            && let Some(mark) = at_target(&to, backup_target::try_claim).await?
+        {
+            check_alone(&state, name, &plan, &mark).await?;
+        }
+        return Ok(Done::of_cluster(spec.summary("would back up", "keep")));
+    }
+    let mark = match kept_mark {
+        Some(mark) => mark,
         None => {
             let mark = claim(cluster, &plan, request.replaced).await?;
             check_alone(&state, name, &plan, &mark).await?;
@@ -72,13 +81,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
         }
     };
     cluster.submit(op(mark)).await?;
-    let mut text = format!(
-        "the cluster backs up {} to {to} every {}, and keeps {}\n{}",
-        spec.subject(),
-        spec.rhythm(),
-        spec.kept(),
-        spec.upkeep()
-    );
+    let mut text = spec.summary("the cluster backs up", "keeps");
     let left = old
         .filter(|old| plan.labels.is_empty() && old.settings.to == to)
         .into_iter()

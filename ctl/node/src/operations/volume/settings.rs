@@ -23,7 +23,7 @@ use crate::operations::status::status_of_members;
 /// Changes all that the request names, or nothing. Fails if another change of the volume's config came first.
 pub(crate) async fn set(
     ops: &Arc<Operations>,
-    VolumeSet { volume: name, spec }: &VolumeSet,
+    VolumeSet { volume: name, spec, dry_run }: &VolumeSet,
 ) -> Result<Done, Refusal> {
     let state = ops.state();
     let old = find_volume(&state, name)?;
@@ -42,6 +42,10 @@ pub(crate) async fn set(
     }
     if old.shared && spec.options.sharing == Some(SharingWord::Exclusive) {
         clients::check_alone(&ops.cluster, old).await?;
+    }
+    if *dry_run {
+        let text = if parts.is_empty() { "has these settings already" } else { "would take these settings" };
+        return Ok(done(&ops.cluster, volume, format!("volume {name} {text}")));
     }
     if parts.is_empty() {
         ops.cluster.check_current().await?;
