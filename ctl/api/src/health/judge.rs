@@ -342,13 +342,14 @@ impl Judge<'_> {
                 format!("free space on {node} first, or mend its disk; no restart is needed"),
             );
         }
-        // The command is attached while it writes. Its attachment outlasts it by a minute if its node has died with it.
+        // The command is attached only while it writes. If its node dies with it, its attachment lasts another minute.
         let has_ended = || {
             let has_jobs = self.status.feature_level >= blkrepl_cluster::Level::JOBS.into();
-            volume.attached.is_none()
-                || has_jobs
-                    && volume.fill.as_ref().is_some_and(|fill| fill.before.is_some())
-                    && self.status.jobs.iter().all(|job| !job.volumes.contains(name))
+            let is_in_place = volume.fill.as_ref().is_some_and(|fill| fill.before.is_some());
+            match self.status.jobs.iter().find(|job| job.volumes.contains(name)) {
+                Some(job) => job.state != JobState::Running && volume.attached.is_none(),
+                None => volume.attached.is_none() || has_jobs && is_in_place,
+            }
         };
         if let Some(fill) = volume.fill.as_ref().filter(|fill| !fill.is_finished && has_ended())
             && fill.job.as_ref().is_none_or(|job| job.failure.is_some())

@@ -35,6 +35,18 @@ fn each_kind_is_in_the_first_line_of_status_in_health_in_the_overview_and_in_the
 }
 
 #[test]
+fn a_volume_that_a_job_fills_is_unfinished_only_when_that_job_is_stuck() {
+    let mut status = samples::with(Some(FindingKind::Unfinished));
+    for (state, is_told) in [("running", false), ("stuck", true)] {
+        let job = serde_json::json!({"id": 1, "parts": 100, "parts_done": 0, "command": "restore", "by": "root",
+            "begun": 0, "state": state, "text": "", "volumes": ["v00"]});
+        status.jobs = vec![serde_json::from_value(job).unwrap()];
+        let findings = judge(&status, None, Vec::new()).findings;
+        assert_eq!(findings.iter().any(|finding| finding.is(FindingKind::Unfinished)), is_told, "{state}");
+    }
+}
+
+#[test]
 fn an_accepted_risk_is_shown_but_does_not_count_and_covers_no_other_subject() {
     let mut status = crate::fixture::cluster(2);
     status.volumes.iter_mut().for_each(|volume| volume.replicas.truncate(1));
