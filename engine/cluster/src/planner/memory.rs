@@ -1,7 +1,7 @@
 //! What the planner remembers between two decisions. A new leader begins without it, apart from the
 //! [outages](crate::jobs::Jobs::outages) that its predecessors have recorded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
@@ -11,6 +11,7 @@ use super::facts::{Condition, Facts};
 use super::place::Failures;
 use crate::refusal::Refusal;
 use crate::state::ClusterState;
+use crate::state::pools::{Backing, PoolLimits};
 
 /// The first pause after a failure that may pass by itself. Each further failure doubles a pause.
 const SHORT_PAUSE: Duration = Duration::from_millis(250);
@@ -100,8 +101,29 @@ struct Outage {
     longest: u64,
 }
 
+/// The places that operators offer for replicas.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Offer {
+    nodes: BTreeSet<NodeId>,
+    pools: BTreeMap<NodeId, BTreeMap<String, Backing>>,
+    limits: BTreeMap<String, PoolLimits>,
+    emptied: BTreeSet<(NodeId, String)>,
+}
+
+impl Offer {
+    fn of(state: &ClusterState) -> Self {
+        Self {
+            nodes: state.nodes.keys().copied().filter(|node| state.does_full_part(*node)).collect(),
+            pools: state.pools.by_node.clone(),
+            limits: state.pools.limits.clone(),
+            emptied: state.jobs.emptied_pools.clone(),
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory {
+    offer: Offer,
     stalls: BTreeMap<(VolumeId, NodeId), Stall>,
     /// When it was first seen that an operator has removed a lost replica.
     discards: BTreeMap<(VolumeId, NodeId), Duration>,
@@ -115,13 +137,21 @@ impl Memory {
     pub(super) fn forget_stalls(&mut self) {
         self.stalls.clear();
         self.discards.clear();
-        self.setbacks.retain(|subject, _| !matches!(subject, Subject::Volume(_)));
+        self.forgive_volumes();
         self.has_observed = true;
+    }
+
+    fn forgive_volumes(&mut self) {
+        self.setbacks.retain(|subject, _| !matches!(subject, Subject::Volume(_)));
     }
 
     /// Takes new facts in. Only the replicas in them keep their times.
     pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
         let before = std::mem::take(&mut self.stalls);
+        // A volume that has found no place need not wait for the end of its pause.
+        if std::mem::replace(&mut self.offer, Offer::of(state)) != self.offer {
+            self.forgive_volumes();
+        }
         // The last failure of a volume may name a lost replica that is back.
         for (id, node) in before.keys() {
             if state.volumes.get(id).is_some_and(|volume| volume.member(*node).is_some())

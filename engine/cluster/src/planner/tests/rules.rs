@@ -38,11 +38,13 @@ fn l2_a_rebuild_takes_no_promised_room_unless_the_pool_allows_it() {
     let mut b = after_a_loss("aaa");
     b.add_pool("fast", &[2]);
     b.sizes.insert((node(2), Some("fast".into())), 30 * MIB);
-    b.run(30);
+    b.run(70);
     assert_eq!(b.added, []);
     let limits = PoolLimits { overbook_percent: 200, ..PoolLimits::default() };
     b.c.must(ClusterOp::Pool(PoolOp::Limit { name: "fast".into(), limits }));
-    b.run(90);
+    b.run(2);
+    assert_eq!(b.added.len(), 1, "the rebuild waits for the end of its pause");
+    b.run(30);
     assert_eq!(b.members(), [0, 2]);
 }
 
