@@ -107,7 +107,9 @@ impl<'a> Link<'a> {
                 status => status.ok(),
             };
             status.iter().try_for_each(|status| self.learn(status))?;
-            let is_barred = status.is_some_and(|status| self.is_barred(&status, &error));
+            let unreachable = status.as_ref().and_then(|status| self.primary_without_address(status));
+            let is_barred =
+                unreachable.is_some() || status.is_some_and(|status| self.is_barred(&status, &error));
             barred = is_barred.then(|| barred.unwrap_or_else(Instant::now));
             self.check_points()?;
             let waited = troubled.get_or_insert_with(Instant::now).elapsed();
@@ -116,13 +118,26 @@ impl<'a> Link<'a> {
                 || barred.is_some_and(|since| since.elapsed() > SEARCH_DELAY)
             {
                 let verb = if matches!(self.role, Role::Writes { .. }) { "write" } else { "read" };
-                bail!("cannot {verb} {}: {error}", self.export.split(EXPORT_MARK).next().unwrap_or_default());
+                let why = unreachable.map_or_else(
+                    || error.to_string(),
+                    |node| {
+                        format!("its primary {node} has no listen.nbd_tcp; set that, and restart the node")
+                    },
+                );
+                bail!("cannot {verb} {}: {why}", self.export.split(EXPORT_MARK).next().unwrap_or_default());
             }
             if waited > SEARCH_DELAY {
                 progress.tell(&format!("waiting for the primary of {}: {error}", self.volume));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// The name of the primary, if it serves, and has no address that can be reached from here.
+    fn primary_without_address(&self, status: &StatusView) -> Option<String> {
+        let primary = status.volume(&self.volume).filter(|volume| volume.serving)?.primary.as_ref()?;
+        let node = status.nodes.iter().find(|node| node.name == *primary && node.reachable)?;
+        self.dialer.routes(node, node.name == status.asked).is_empty().then(|| primary.clone())
     }
 
     /// True if the primary serves, and yet refuses a reader with a certificate of its own.

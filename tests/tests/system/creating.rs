@@ -371,3 +371,19 @@ fn a_script_that_sets_two_sites_up_runs_twice() {
         refused(&fleet.set_up("n1", &["init", "--name", "n9", "--if-missing"])?, &["the name n1, not n9"])
     });
 }
+
+#[test]
+fn a_copy_from_a_primary_without_a_tcp_listener_says_why_it_fails() {
+    with_fleet("creating_no_tcp", |fleet| {
+        with_source(fleet, 3)?;
+        must(fleet, "volume add-replica db --on n2")?;
+        fleet.wait_whole("n1")?;
+        fleet.end("n1", Signal::TERM)?;
+        let config = fleet.home("n1/node.toml");
+        fs::write(&config, fs::read_to_string(&config)?.replace("\nnbd_tcp", "\n#nbd_tcp"))?;
+        fleet.serve("n1")?;
+        wait_for("n1 to serve", FAILOVER_LIMIT, || ask(fleet, "n2", "move db --to n1")?.ok())?;
+        let send = format!("snapshot send db@mon --to {}", fleet.home("stream").display());
+        refused(&ask(fleet, "n2", &send)?, &["its primary n1 has no listen.nbd_tcp"])
+    });
+}
