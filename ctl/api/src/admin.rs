@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_cluster::{Level, older};
 
-use crate::client::{self, ANSWER_TIMEOUT};
+use crate::client::{self, ANSWER_TIMEOUT, ClientError};
 use crate::services::ServiceAction;
 use crate::snapshots::VolumeSnapshots;
 use crate::{Done, Refusal, RefusalKind, Request, StatusView, TypedRequest, VolumeView, request};
@@ -23,6 +23,15 @@ pub struct Admin {
     outdated: OnceLock<Option<String>>,
 }
 
+fn refusal_of(error: ClientError) -> Refusal {
+    match Refusal::from(error) {
+        why if older::knows_no_such_request(&why.text) => why.reworded(|_| {
+            "the asked node runs an earlier release, which lacks this command; upgrade that node".into()
+        }),
+        why => why,
+    }
+}
+
 impl Admin {
     /// Each request opens a connection of its own.
     #[must_use]
@@ -34,12 +43,7 @@ impl Admin {
     pub fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
         let request = request.clone().into();
         self.check_kept(&request)?;
-        client::ask_as(&self.socket, &request, ANSWER_TIMEOUT).map_err(|why| match Refusal::from(why) {
-            why if older::knows_no_such_request(&why.text) => why.reworded(|_| {
-                "the asked node runs an earlier release, which lacks this command; upgrade that node".into()
-            }),
-            why => why,
-        })
+        client::ask_as(&self.socket, &request, ANSWER_TIMEOUT).map_err(refusal_of)
     }
 
     /// Fails if a node of an earlier release would accept the request, but not keep all of it. Such a node refuses the
@@ -129,7 +133,7 @@ impl Admin {
         let mut reached = (None, None);
         loop {
             let sent = Instant::now();
-            let done: Done = client::ask_as(&self.socket, request, timeout)?;
+            let done: Done = client::ask_as(&self.socket, request, timeout).map_err(refusal_of)?;
             if !done.again {
                 return Ok(done);
             }

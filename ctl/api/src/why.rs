@@ -29,6 +29,9 @@ pub struct WhyView {
     /// The hosts that the volume is granted to; absent if any host may attach.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants: Option<blkrepl_cluster::grants::Grants>,
+    /// What a repair or a move of its replicas waits for; absent if nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits: Option<String>,
     /// A majority of the voters runs.
     pub quorum: bool,
     /// All nodes, sorted by id, or only the node that the request named.
@@ -112,7 +115,9 @@ pub fn render(view: &WhyView) -> String {
     let granted =
         view.grants.as_ref().map(|it| format!("It is {}, so no other host may write\n", it.words()));
     let attached = granted.or(attached).unwrap_or_default();
-    let mut out = format!("{} {is}: {}\n{mirror}{attached}\nWho may take over:\n", view.volume, view.reason);
+    let waits = view.waits.as_ref().map(|waits| format!("Its replicas wait: {waits}\n")).unwrap_or_default();
+    let mut out =
+        format!("{} {is}: {}\n{mirror}{attached}{waits}\nWho may take over:\n", view.volume, view.reason);
     let width = view.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &view.nodes {
         let word = match node.promote {

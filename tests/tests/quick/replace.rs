@@ -164,6 +164,11 @@ fn a_node_with_five_volumes_is_drained_replaced_and_removed_each_by_one_command(
         let load = verifier.start();
         load.wait_progress(200, FAILOVER_LIMIT)?;
 
+        let said = must(fleet, "node drain db1 --dry-run")?.stdout;
+        ensure!(said.contains("would move to db2") && said.contains("db1 would serve nothing"), "{said}");
+        ensure!(!must(fleet, "status")?.stdout.contains("drained"));
+        let said = fleet.typed("db1", "node remove wit3 --dry-run")?.ok()?.stdout;
+        ensure!(said.contains("After that: The cluster has two nodes"), "{said}");
         must(fleet, "node drain db1")?;
         wait_for("db2 to serve all", FAILOVER_LIMIT, || all_are(fleet, "db2", &["db1", "db2"]))?;
         must(fleet, "node undrain db1")?;

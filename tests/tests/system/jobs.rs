@@ -280,7 +280,9 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         found(fleet)?;
         fleet.wait_whole("n1")?;
         fleet.json("n1", "node drain n2")?;
-        refused(&fleet.typed("n1", "node drain n3")?, &["the drained n2 stops too", "Nothing was changed"])?;
+        for line in ["node drain n3 --dry-run", "node drain n3"] {
+            refused(&fleet.typed("n1", line)?, &["the drained n2 stops too", "Nothing was changed"])?;
+        }
         fleet.json("n1", "node undrain n2")?;
         fleet.json("n1", "node empty n3")?;
         let named = format!("volume create db {VOLUME} --replicas n1,n3");
@@ -293,6 +295,12 @@ fn a_volume_gets_its_missing_copy_and_an_emptied_node_gets_none() {
         fleet.json("n1", &format!("{create} --min-copies 1 --if-missing"))?;
         refused(&fleet.typed("n1", "volume add-replica db --on n3")?, &["n3 was emptied"])?;
         has_finding(fleet, "copies_missing", "has 1 of its 2 copies")?;
+        wait_for("`why` to tell what the copy waits for", FAILOVER_LIMIT, || {
+            let said = must(fleet, "n1", "why db")?.to_string();
+            ensure!(said.contains("no other data node can take a replica"), "{said}");
+            Ok(())
+        })?;
+        refused(&fleet.typed("n1", "node drain n1 --force --dry-run")?, &["no other node can serve db"])?;
         let file = fleet.home("cluster.toml");
         fs::write(&file, fleet.typed("n1", "export")?.ok()?.stdout)?;
         ensure!(fs::read_to_string(&file)?.contains("copies = 2"));

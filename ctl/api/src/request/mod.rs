@@ -303,7 +303,7 @@ requests! {
     JobCancel { job, own: _ } -> Done, Change, FullNode, Operators;
     JobBegin { command, fills, stops, snapshot, is_local: _ } -> JobView, Change, FullNode, Operators;
     JobReport { job, state, text, percent } -> JobView, Inspect, FullNode, Operators;
-    NodeDrain { node, force } -> Done, Change, FullNode, Operators;
+    NodeDrain { node, force, dry_run } -> Done, Change, FullNode, Operators;
     NodeUndrain { node } -> Done, Change, FullNode, Operators;
     ReplicaAdd { volume, on, overwrite, as_file, copy_differing, pool, disk, dry_run }
         -> Done, Change, FullNode, Operators;

@@ -140,6 +140,10 @@ pub struct NodeDrain {
     #[arg(long)]
     #[serde(default, skip_serializing_if = "is_false")]
     pub force: bool,
+    /// Only say what the command would do.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
 }
 
 /// Change the zone of nodes.

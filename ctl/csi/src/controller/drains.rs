@@ -132,7 +132,7 @@ fn hand_over(context: &Context, machine: &Machine, node: &NodeView, volumes: &[V
     let can_move = |it: &VolumeBrief| it.primary.as_ref() == Some(&node.name) && it.in_sync.len() > 1;
     if node.duty.is_none() || volumes.iter().any(can_move) {
         // A node that stops hands over what is left, so a failure here blocks nothing.
-        match context.storage.admin.ask(&NodeDrain { node: node.name.clone(), force: true }) {
+        match context.storage.admin.ask(&NodeDrain { node: node.name.clone(), force: true, dry_run: false }) {
             Err(why) if why.kind != RefusalKind::Overtaken => {
                 context.kube.warn(&About::of(machine), "DrainFailed", &why.text)
             }

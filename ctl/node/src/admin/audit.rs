@@ -148,7 +148,7 @@ pub(crate) fn describe(request: &Request) -> String {
     for name in request.audited_fields() {
         let value = match &fields[name] {
             // A flag that is not set is left out, but turning something off is the command itself.
-            Value::Bool(false) if name != "on" => continue,
+            Value::Bool(false) if name != "on" && !turns_off(request, &fields, name) => continue,
             Value::Null => continue,
             Value::Object(change) if change.is_empty() => continue,
             Value::Array(list) if list.is_empty() => continue,
@@ -165,6 +165,13 @@ pub(crate) fn describe(request: &Request) -> String {
         text.extend(value.to_string().chars().take(FIELD_CHARS_MAX));
     }
     text
+}
+
+/// True if the request would be another one without the field `name`, which is false.
+fn turns_off(request: &Request, fields: &Value, name: &str) -> bool {
+    let mut rest = fields.as_object().cloned().unwrap_or_default();
+    rest.remove(name);
+    serde_json::from_value::<Request>(rest.into()).is_ok_and(|without| without != *request)
 }
 
 #[cfg(test)]
@@ -200,10 +207,19 @@ mod tests {
     }
 
     #[test]
+    fn what_is_turned_off_is_shown_and_a_flag_that_is_not_set_is_not() {
+        let line = |json| describe(&serde_json::from_value(json).unwrap());
+        let set = json!({"op": "volume_set", "volume": "v", "follow_writer": false});
+        assert_eq!(line(set), r#"volume_set volume="v" follow_writer=false"#);
+        assert_eq!(line(json!({"op": "promote", "volume": "v", "force": false})), r#"promote volume="v""#);
+    }
+
+    #[test]
     fn steps_leave_a_line_at_the_beginning_and_one_at_the_end() {
         let events = Arc::new(EventLog::new("n1"));
         let audit = Audit::new(Arc::clone(&events));
-        let request = Request::NodeDrain(request::NodeDrain { node: "n2".into(), force: false });
+        let request =
+            Request::NodeDrain(request::NodeDrain { node: "n2".into(), force: false, dry_run: false });
         let caller = |uid, pid| Sender::Local(Caller { uid, pid, groups: Vec::new() });
         let step = |uid, pid, reply: &Reply| audit.begin(&caller(uid, pid), None, &request).end(reply);
         let again = Reply::Ok(json!({"again": true}));

@@ -242,7 +242,7 @@ routes! { |r, cluster, ops, historian, runner|
     NodeEmpty => empty_node(runner, r).await,
     PoolEmpty => empty_pool(runner, r).await,
     Rebalance => rebalance(runner, r).await,
-    NodeDrain => drain::drain(runner, &r.node, r.force).await,
+    NodeDrain => drain::drain(runner, r).await,
     NodeUndrain => drain::undrain(runner, &r.node).await,
     Jobs => Ok(jobs::record::list(&cluster.state())),
     JobWatch => jobs::record::watch(runner, r.job).await,

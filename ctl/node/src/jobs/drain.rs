@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::health::what_stops;
+use blkrepl_api::health::{listed, what_stops};
+use blkrepl_api::request::NodeDrain;
 use blkrepl_api::{Done, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::jobs::Task;
-use blkrepl_cluster::{ClusterOp, Duty, Level, NodeKind};
+use blkrepl_cluster::planner::{Needs, Relief};
+use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level, NodeKind};
 use blkrepl_core::types::NodeId;
 use blkrepl_membership::cluster::lookup::find_node;
 use blkrepl_membership::events::{NewEvent, wall_seconds};
@@ -51,11 +53,15 @@ fn stops_with_drained(runner: &JobRunner, view: &StatusView, name: &str) -> Opti
 /// Marks a node as drained, and has a job move its services and primaries to other nodes.
 ///
 /// Without `force`, the drain succeeds only if the node can then be stopped without harm.
-pub(crate) async fn drain(runner: &Arc<JobRunner>, name: &str, force: bool) -> Result<Done, Refusal> {
+pub(crate) async fn drain(runner: &Arc<JobRunner>, request: &NodeDrain) -> Result<Done, Refusal> {
+    let NodeDrain { node: ref name, force, dry_run } = *request;
     let command = format!("node drain {name}");
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
     state.check_services_may_leave(id)?;
+    if dry_run {
+        return foresee(runner, &state, id, force).await;
+    }
     if state.does_full_part(id) {
         return mark(runner, &command, id, force).await;
     }
@@ -70,20 +76,64 @@ pub(crate) async fn drain(runner: &Arc<JobRunner>, name: &str, force: bool) -> R
     }
 }
 
+/// Fails if the quorum needs the node. No move can change that, so services are not interrupted in vain. Returns what
+/// would stop with the node now.
+async fn check_quorum(runner: &JobRunner, name: &str, force: bool) -> Result<Option<String>, Refusal> {
+    match stops_with(runner, name).await {
+        Some((what, true)) if !force => Err(RefusalKind::NoQuorum.with(format!(
+            "stopping {name} would stop {what}. Nothing was changed. First start or add a voter (see `blkrepl \
+             health`), or drain {name} all the same with --force"
+        ))),
+        stops => Ok(stops.map(|(what, _)| what)),
+    }
+}
+
+/// The answer of a dry run. It fails where the drain would.
+async fn foresee(
+    runner: &JobRunner,
+    state: &ClusterState,
+    node: NodeId,
+    force: bool,
+) -> Result<Done, Refusal> {
+    let name = state.node_label(node);
+    check_quorum(runner, &name, force).await?;
+    let services = state.services_to_move(node)?;
+    let mut lines =
+        Vec::from_iter(services.iter().map(|it| format!("service {it} would move to another node")));
+    let mut here =
+        Vec::from_iter(state.volumes.values().filter(|it| it.primary.is_some_and(|it| it.node == node)));
+    here.sort_by_key(|volume| &volume.name);
+    let needs = Needs { volumes: here.iter().map(|volume| volume.id).collect(), ..Needs::default() };
+    let answering = runner.gather(state, &needs).await.answering;
+    let of_services = state.volumes_of_services();
+    let mut stuck = Vec::new();
+    for volume in here {
+        let how = match state.relief(volume, node, &answering) {
+            Relief::Ready(_) if of_services.contains(&volume.id) => "with its service".into(),
+            Relief::Ready(to) => format!("to {}", state.node_label(to)),
+            Relief::Later(to) => format!("only when {} answers and is in sync", state.node_label(to)),
+            Relief::None => {
+                stuck.push(&volume.name);
+                continue;
+            }
+        };
+        lines.push(format!("the primary of {} would move {how}", volume.name));
+    }
+    if !stuck.is_empty() {
+        return Err(Refusal::failed(format!(
+            "no other node can serve {}. Add a replica (`blkrepl volume add-replica`), or undrain another node",
+            listed(&stuck)
+        )));
+    }
+    lines.push(format!("{name} would serve nothing"));
+    Ok(Done::of_cluster(lines.join("\n")))
+}
+
 async fn mark(runner: &Arc<JobRunner>, command: &str, id: NodeId, force: bool) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let name = state.node_label(id);
-    let warning = match stops_with(runner, &name).await {
-        // No move can save the quorum, so do not interrupt services in vain.
-        Some((what, true)) if !force => {
-            return Err(RefusalKind::NoQuorum.with(format!(
-                "stopping {name} would stop {what}. Nothing was changed. First start or add a voter (see `blkrepl \
-                 health`), or drain {name} all the same with --force"
-            )));
-        }
-        Some((what, _)) => format!("; stopping it now would stop {what}"),
-        None => String::new(),
-    };
+    let stops = check_quorum(runner, &name, force).await?;
+    let warning = stops.map(|what| format!("; stopping it now would stop {what}")).unwrap_or_default();
     runner.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
     runner.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
     let is_witness = state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness);

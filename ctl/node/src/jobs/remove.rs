@@ -72,6 +72,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
         }
         lines.extend(services.iter().map(|service| format!("service {service} would move to another node")));
         lines.push(format!("{name} would leave the cluster"));
+        lines.extend(meaning(&state, Some(node)).map(|meaning| format!("After that: {meaning}")));
         lines.extend(level_warning(runner, &state, node).map(|warning| format!("WARNING: {warning}")));
         return Ok(Done::of_cluster(lines.join("\n")));
     }
@@ -232,7 +233,7 @@ fn answer(runner: &JobRunner, stage: Stage, name: &str, lost: bool) -> Done {
             .into()
     });
     let sentences = Vec::from_iter(
-        [Some(text), warning, missing_copies(&state), single_copies(&state), meaning(&state)]
+        [Some(text), warning, missing_copies(&state), single_copies(&state), meaning(&state, None)]
             .into_iter()
             .flatten(),
     );

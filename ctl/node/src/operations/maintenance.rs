@@ -26,7 +26,8 @@ pub(crate) async fn set(ops: &Operations, on: bool) -> Result<Done, Refusal> {
     }
     let mut text = format!(
         "{mode}: no service is checked, started, stopped or moved until `blkrepl maintenance off`. Volumes still fail \
-         over. A node that is down or cut off for more than a few seconds still ends its services by force"
+         over, but no lost copy is rebuilt. A node that is down or cut off for more than a few seconds still ends its \
+         services by force"
     );
     let is_steady = |one: &ServiceView| matches!(one.state, ServiceState::Running | ServiceState::Stopped);
     for service in ServiceView::all(&ops.state()).iter().filter(|one| !is_steady(one)) {

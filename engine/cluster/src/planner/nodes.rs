@@ -1,5 +1,7 @@
 //! The jobs that take a node out of service: `node drain`, `node remove` and `node replace`.
 
+use std::collections::BTreeSet;
+
 use blkrepl_core::types::NodeId;
 
 use super::memory::Subject;
@@ -13,7 +15,33 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::state::jobs::{Heir, Removal};
 use crate::state::{ClusterState, Duty, VolumeRecord};
 
+/// Who takes the primary's role from a drained node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relief {
+    /// This node, at once.
+    Ready(NodeId),
+    /// This node, when it answers and is in sync.
+    Later(NodeId),
+    /// No other node may serve the volume.
+    None,
+}
+
 impl ClusterState {
+    /// Who takes a volume from its drained primary on `node`. The dry run and the job both ask this [L7].
+    #[must_use]
+    pub fn relief(&self, volume: &VolumeRecord, node: NodeId, answering: &BTreeSet<NodeId>) -> Relief {
+        // Never move to a node that is drained or being removed: the two would pass the volume back and forth.
+        let may_serve = |other: &NodeId| {
+            *other != node
+                && self.does_full_part(*other)
+                && self.jobs.removals().all(|(_, removal)| removal.node != *other)
+        };
+        // The replica of an idle volume counts as in sync for some seconds after its node has died.
+        let mut successors = self.successors(volume, node).into_iter().map(|member| member.node);
+        let ready = successors.find(|other| may_serve(other) && answering.contains(other)).map(Relief::Ready);
+        ready.or_else(|| volume.nodes().find(may_serve).map(Relief::Later)).unwrap_or(Relief::None)
+    }
+
     /// Fails if a node that is to be removed `answers` although it is declared lost, or is silent although it is not.
     ///
     /// # Errors
@@ -48,22 +76,15 @@ impl Round<'_> {
         let mut stands = Vec::new();
         let mut stuck = Vec::new();
         for volume in here {
-            // Never move to a node that is drained or being removed: the two would pass the volume back and forth.
-            let may_serve = |other: &NodeId| {
-                *other != node && state.does_full_part(*other) && self.removal_of(*other).is_none()
-            };
-            // The replica of an idle volume counts as in sync for some seconds after its node has died.
-            let mut successors = state.successors(volume, node).into_iter().map(|member| member.node);
-            let successor = successors.find(|other| may_serve(other) && self.facts.answering.contains(other));
-            match (successor, volume.nodes().find(may_serve)) {
-                (Some(to), _) => {
+            match state.relief(volume, node, &self.facts.answering) {
+                Relief::Ready(to) => {
                     stands.push((volume, self.take(volume, Step::HandOver { volume: volume.id, to })))
                 }
-                (None, Some(other)) => {
+                Relief::Later(other) => {
                     self.watched.insert(volume.id);
                     stands.push((volume, Stand::Awaits(other)));
                 }
-                (None, None) => stuck.push(&volume.name),
+                Relief::None => stuck.push(&volume.name),
             }
         }
         let verdict = match self.sum_up(&stands) {

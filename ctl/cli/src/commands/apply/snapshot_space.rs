@@ -73,6 +73,9 @@ fn resize(draft: &mut Draft<'_>, name: &str, had: u64, size: u64) {
         draft.places.wrong(&path, too_small());
     } else if size > VOLUME_SIZE_MAX {
         draft.places.wrong(&path, format!("write \"{}\" or less", exact_size(VOLUME_SIZE_MAX)));
+    } else if draft.plan.steps.is_empty() {
+        // Any earlier step may make the room.
+        draft.plan.trials.push(request(true));
     }
     draft.step(Step::OnVolume(name.into(), request(false)));
 }

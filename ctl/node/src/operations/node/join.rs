@@ -227,7 +227,7 @@ pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String
         let text = format!("{} {verb} the cluster", state.node_label(id));
         ops.events.record(None, NewEvent::new(EventKind::NodeJoined, text));
     }
-    Ok(meaning(&state).unwrap_or_default())
+    Ok(meaning(&state, None).unwrap_or_default())
 }
 
 /// Whether the join token for the node `id` has expired.
@@ -243,8 +243,9 @@ impl Handler<calls::Admit> for Operations {
 }
 
 /// A warning about the limits of a cluster with only one or two nodes.
-pub(crate) fn meaning(state: &ClusterState) -> Option<String> {
-    let names: Vec<&str> = state.nodes.values().map(|node| node.name.as_str()).collect();
+pub(crate) fn meaning(state: &ClusterState, without: Option<NodeId>) -> Option<String> {
+    let nodes = state.nodes.values().filter(|node| Some(node.id) != without);
+    let names = Vec::from_iter(nodes.map(|node| node.name.as_str()));
     match names[..] {
         [one] => Some(format!("{one} is the only node now: no other node takes over when it fails")),
         [one, other] => Some(format!(
