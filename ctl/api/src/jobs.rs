@@ -152,7 +152,7 @@ pub struct WishView {
     /// The nodes that an operator has named. The cluster chooses the others, and replaces one whose replica is lost.
     pub nodes: Vec<String>,
     /// The volume is from an earlier release, so its `nodes` are those that it had, whoever has chosen them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub inferred: bool,
 }
 

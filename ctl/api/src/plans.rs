@@ -192,12 +192,15 @@ pub fn parse_keep(text: &str) -> Result<Option<Retention>, Refusal> {
     Ok((!text.trim().eq_ignore_ascii_case("all")).then(|| text.parse::<Retention>()).transpose()?)
 }
 
+/// The least time between two backups that needs no unit, in seconds. A smaller number may be meant as hours or days.
+pub const BARE_EVERY_MIN: u64 = 60;
+
 /// Reads the time between two backups, in seconds. The caller checks it against [`EVERY_S`].
 ///
 /// # Errors
-/// The text is no time. A number below 60 needs a unit, because it may be meant as hours or days.
+/// The text is no time, or a number below [`BARE_EVERY_MIN`].
 pub fn parse_every(text: &str) -> Result<u64, Refusal> {
-    parse_interval(text, 60)
+    parse_interval(text, BARE_EVERY_MIN)
 }
 
 /// How often backups get a full image, or are checked, as an operator has written it.

@@ -164,7 +164,7 @@ pub struct NodeView {
     #[serde(default)]
     pub tls: Option<security::NodeTlsView>,
     /// Its sentry ends again and again, or cannot be started; absent if not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub lacks_sentry: bool,
     /// The devices of its machine that need an operator; absent if none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -313,7 +313,7 @@ pub struct ReplicaView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_trouble: Option<String>,
     /// Its files are new, and have got no data yet.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub is_blank: bool,
     /// Why it failed.
     pub failure: Option<String>,

@@ -40,7 +40,7 @@ pub struct StorageView {
     #[serde(default, skip_serializing_if = "PoolLimits::is_default")]
     pub limits: PoolLimits,
     /// `pool empty` has emptied the pool, so the cluster puts no replica there; absent if not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub emptied: bool,
     /// Only if several pools of the node lie on one file system: its device number. These pools share their room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,7 +73,7 @@ pub struct PlaceView {
     /// Bytes that it takes now, with its snapshot space; `null` if that is not known.
     pub taken_bytes: Option<u64>,
     /// The replica runs on a file that was deleted or moved away.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub deleted: bool,
 }
 

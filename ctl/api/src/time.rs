@@ -84,6 +84,17 @@ pub fn parse_interval(text: &str, bare_min: u64) -> Result<u64, Refusal> {
     }
 }
 
+/// [`parse_interval`] as the parser of an option, with the range that a plan and a mirror allow.
+pub fn interval(bare_min: u64) -> impl Fn(&str) -> Result<u64, Refusal> + Clone {
+    move |text| match parse_interval(text, bare_min)? {
+        seconds if EVERY_S.contains(&seconds) => Ok(seconds),
+        _ => {
+            let [least, most] = [*EVERY_S.start(), *EVERY_S.end()].map(exact_span);
+            Err(Refusal::invalid(format!("give a time from {least} to {most}")))
+        }
+    }
+}
+
 fn needs_unit() -> Refusal {
     Refusal::invalid("give a time with a unit, such as 10m, 24h or 90d")
 }
@@ -192,6 +203,10 @@ mod tests {
         assert_eq!(["3600", "30M", "7s", "500ms"].map(read), [3600, 1800, 7, 1].map(Some));
         assert_eq!(["7", "6M", "soon"].map(read), [None; 3]);
         assert_eq!(["500ms", "0s"].map(parse_period), [Ok(1), Ok(0)]);
+        assert_eq!(["7", "366d"].map(interval(1)), [Ok(7), Ok(366 * 86_400)]);
+        for text in ["0s", "367d"] {
+            assert_eq!(interval(1)(text), Err(Refusal::invalid("give a time from 1s to 366d")));
+        }
     }
 
     #[test]

@@ -80,8 +80,7 @@ pub enum IfTaken {
 pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String> {
     let mark = format!("{}{:016x}", owner(cluster), random_id()? as u64);
     let shown = dir.display();
-    let found = read(dir)?;
-    boot_mounts::check_mounted(dir)?;
+    let found = read_if_mounted(dir)?;
     match found {
         Some(found) if has_same_owner(&found, &mark) || if_taken == IfTaken::Share => return Ok(found),
         Some(_) if if_taken == IfTaken::StayOut => return Ok(mark),
@@ -105,9 +104,15 @@ pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String>
 /// # Errors
 /// The file system seems not to be mounted.
 pub fn try_claim(dir: &Path) -> io::Result<Option<String>> {
+    let found = read_if_mounted(dir)?;
+    if dir.parent().is_some_and(Path::is_dir) { Ok(found) } else { Err(lacks_parent(dir)) }
+}
+
+/// The mark of a target. An empty mount point has none, and must not pass for a free target.
+fn read_if_mounted(dir: &Path) -> io::Result<Option<String>> {
     let found = read(dir)?;
     boot_mounts::check_mounted(dir)?;
-    if dir.parent().is_some_and(Path::is_dir) { Ok(found) } else { Err(lacks_parent(dir)) }
+    Ok(found)
 }
 
 fn lacks_parent(dir: &Path) -> io::Error {

@@ -107,10 +107,8 @@ impl<'a> Link<'a> {
                 status => status.ok(),
             };
             status.iter().try_for_each(|status| self.learn(status))?;
-            let unreachable = status.as_ref().and_then(|status| self.primary_without_address(status));
-            let is_barred =
-                unreachable.is_some() || status.is_some_and(|status| self.is_barred(&status, &error));
-            barred = is_barred.then(|| barred.unwrap_or_else(Instant::now));
+            let lasting = status.and_then(|status| self.lasting_cause(&status, &error));
+            barred = lasting.is_some().then(|| barred.unwrap_or_else(Instant::now));
             self.check_points()?;
             let waited = troubled.get_or_insert_with(Instant::now).elapsed();
             if !may_pass(&error)
@@ -118,12 +116,7 @@ impl<'a> Link<'a> {
                 || barred.is_some_and(|since| since.elapsed() > SEARCH_DELAY)
             {
                 let verb = if matches!(self.role, Role::Writes { .. }) { "write" } else { "read" };
-                let why = unreachable.map_or_else(
-                    || error.to_string(),
-                    |node| {
-                        format!("its primary {node} has no listen.nbd_tcp; set that, and restart the node")
-                    },
-                );
+                let why = lasting.unwrap_or_else(|| error.to_string());
                 bail!("cannot {verb} {}: {why}", self.export.split(EXPORT_MARK).next().unwrap_or_default());
             }
             if waited > SEARCH_DELAY {
@@ -131,6 +124,14 @@ impl<'a> Link<'a> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Why waiting for the primary would not help.
+    fn lasting_cause(&self, status: &StatusView, error: &NbdError) -> Option<String> {
+        if let Some(node) = self.primary_without_address(status) {
+            return Some(format!("its primary {node} has no listen.nbd_tcp; set that, and restart the node"));
+        }
+        self.is_barred(status, error).then(|| error.to_string())
     }
 
     /// The name of the primary, if it serves, and has no address that can be reached from here.

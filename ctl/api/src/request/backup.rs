@@ -96,13 +96,13 @@ pub struct BackupPlan {
     #[serde(default)]
     pub replaced: bool,
     /// A changed rule removes backups at once, and not only after a day.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub confirmed: bool,
     /// The plan that this one replaces. It hands on the mark of its directory, which may be unmounted now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<String>,
     /// Only check the request. Needs feature level 13.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub dry_run: bool,
 }
 

@@ -172,7 +172,7 @@ pub struct VolumeSet {
     #[serde(flatten, deserialize_with = "VolumeSpec::take")]
     pub spec: VolumeSpec,
     /// Only check the request. Needs feature level 13.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_false")]
     #[arg(skip)]
     pub dry_run: bool,
 }

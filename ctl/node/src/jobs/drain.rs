@@ -9,7 +9,7 @@ use blkrepl_api::request::NodeDrain;
 use blkrepl_api::{Done, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::jobs::Task;
-use blkrepl_cluster::planner::{Needs, Relief};
+use blkrepl_cluster::planner::{Needs, Relief, no_relief};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level, NodeKind};
 use blkrepl_core::types::NodeId;
 use blkrepl_membership::cluster::lookup::find_node;
@@ -22,6 +22,12 @@ use crate::operations::status::status_within;
 
 /// How long a node may take to answer before a drain counts it as dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The lines of a dry run about the services that would leave a node.
+pub(super) fn foresee_services(state: &ClusterState, node: NodeId) -> Result<Vec<String>, Refusal> {
+    let services = state.services_to_move(node)?;
+    Ok(services.iter().map(|service| format!("service {service} would move to another node")).collect())
+}
 
 /// What would stop with a node, and whether that is because the quorum would be lost; `None` if nothing would stop.
 async fn stops_with(runner: &JobRunner, name: &str) -> Option<(String, bool)> {
@@ -97,9 +103,7 @@ async fn foresee(
 ) -> Result<Done, Refusal> {
     let name = state.node_label(node);
     check_quorum(runner, &name, force).await?;
-    let services = state.services_to_move(node)?;
-    let mut lines =
-        Vec::from_iter(services.iter().map(|it| format!("service {it} would move to another node")));
+    let mut lines = foresee_services(state, node)?;
     let mut here =
         Vec::from_iter(state.volumes.values().filter(|it| it.primary.is_some_and(|it| it.node == node)));
     here.sort_by_key(|volume| &volume.name);
@@ -120,10 +124,7 @@ async fn foresee(
         lines.push(format!("the primary of {} would move {how}", volume.name));
     }
     if !stuck.is_empty() {
-        return Err(Refusal::failed(format!(
-            "no other node can serve {}. Add a replica (`blkrepl volume add-replica`), or undrain another node",
-            listed(&stuck)
-        )));
+        return Err(no_relief(&stuck, &format!("so {name} would go on serving")).into());
     }
     lines.push(format!("{name} would serve nothing"));
     Ok(Done::of_cluster(lines.join("\n")))

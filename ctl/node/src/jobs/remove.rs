@@ -15,6 +15,7 @@ use blkrepl_membership::cluster::lookup::find_node;
 use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
 use blkrepl_membership::events::NewEvent;
 
+use super::drain::foresee_services;
 use super::JobRunner;
 use super::attend::Stage;
 use crate::operations::node::join::meaning;
@@ -43,7 +44,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
     // none of its replicas.
     state.check_all_removable(node)?;
     check_equal(runner, &state, &removal).await?;
-    let services = if lost { Vec::new() } else { state.services_to_move(node)? };
+    let services = if lost { Vec::new() } else { foresee_services(&state, node)? };
     if dry_run {
         let all = volumes_on(&state, node);
         let mut kept = all.clone();
@@ -70,7 +71,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
             }
             lines.push(line);
         }
-        lines.extend(services.iter().map(|service| format!("service {service} would move to another node")));
+        lines.extend(services);
         lines.push(format!("{name} would leave the cluster"));
         lines.extend(meaning(&state, Some(node)).map(|meaning| format!("After that: {meaning}")));
         lines.extend(level_warning(runner, &state, node).map(|warning| format!("WARNING: {warning}")));

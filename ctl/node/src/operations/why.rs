@@ -41,7 +41,6 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
     // meanwhile.
     let has_lease = answers.values().any(|standing| standing.has_lease == Some(true));
     let hint = if has_lease { None } else { witness_may_be_ahead(&state, |id| answers.contains_key(&id)) };
-    let waits = answers.values().find_map(|standing| standing.own.waits_of(id)).cloned();
     let mut case =
         explain::Case::new(&ops.state(), ops.cluster.control.settled_voters(), ops.config.id, answers);
     case.narrow_to(id);
@@ -53,7 +52,6 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
     let mut view = view.ok_or_else(|| {
         Refusal::failed(format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`"))
     })?;
-    view.waits = waits;
     if let Some(hint) = hint {
         view.reason = format!("there is no Raft leader. {hint}");
     }

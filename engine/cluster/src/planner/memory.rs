@@ -113,11 +113,24 @@ struct Offer {
 impl Offer {
     fn of(state: &ClusterState) -> Self {
         Self {
-            nodes: state.nodes.keys().copied().filter(|node| state.does_full_part(*node)).collect(),
+            nodes: Self::nodes_of(state).collect(),
             pools: state.pools.by_node.clone(),
             limits: state.pools.limits.clone(),
             emptied: state.jobs.emptied_pools.clone(),
         }
+    }
+
+    fn nodes_of(state: &ClusterState) -> impl Iterator<Item = NodeId> {
+        state.nodes.keys().copied().filter(|node| state.does_full_part(*node))
+    }
+
+    /// Compares without copying, because each decision asks.
+    fn is_that_of(&self, state: &ClusterState) -> bool {
+        let Self { nodes, pools, limits, emptied } = self;
+        Self::nodes_of(state).eq(nodes.iter().copied())
+            && *pools == state.pools.by_node
+            && *limits == state.pools.limits
+            && *emptied == state.jobs.emptied_pools
     }
 }
 
@@ -149,7 +162,8 @@ impl Memory {
     pub(super) fn observe(&mut self, state: &ClusterState, facts: &Facts, now: Duration) {
         let before = std::mem::take(&mut self.stalls);
         // A volume that has found no place need not wait for the end of its pause.
-        if std::mem::replace(&mut self.offer, Offer::of(state)) != self.offer {
+        if !self.offer.is_that_of(state) {
+            self.offer = Offer::of(state);
             self.forgive_volumes();
         }
         // The last failure of a volume may name a lost replica that is back.

@@ -45,7 +45,7 @@ pub use self::ledger::{Ledger, Origin, Size, reserve};
 pub use self::memory::Obstacle;
 use self::memory::{Memory, Subject};
 use self::moving::Plan;
-pub use self::nodes::Relief;
+pub use self::nodes::{Relief, no_relief};
 pub use self::outlook::{Outlook, foresee};
 pub use self::parting::{check_heir_room, check_heir_services, successors};
 pub use self::place::{Choice, Demand, Failures, PoolChoice, place};

@@ -15,6 +15,16 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::state::jobs::{Heir, Removal};
 use crate::state::{ClusterState, Duty, VolumeRecord};
 
+/// Why a drain cannot end: only the drained node can serve these volumes. `outcome` says what follows from that.
+#[must_use]
+pub fn no_relief(volumes: &[&String], outcome: &str) -> Refusal {
+    Refusal::failed(format!(
+        "no other node can serve {}, {outcome}. Add a replica (`blkrepl volume add-replica`) or undrain another node, \
+         and repeat the command",
+        listed(volumes)
+    ))
+}
+
 /// Who takes the primary's role from a drained node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relief {
@@ -98,12 +108,8 @@ impl Round<'_> {
             Some(verdict) => verdict,
             None if stuck.is_empty() => Verdict::Done,
             None => {
-                let text = format!(
-                    "no other node can serve {}, so {name} still does. All other volumes have moved. Add a replica \
-                     (`blkrepl volume add-replica`) or undrain another node, and repeat the command",
-                    listed(&stuck)
-                );
-                Verdict::Held(Refusal::failed(text).into())
+                let outcome = format!("so {name} still does. All other volumes have moved");
+                Verdict::Held(no_relief(&stuck, &outcome).into())
             }
         };
         (left, verdict)

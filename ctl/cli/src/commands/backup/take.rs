@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use blkrepl_api::health::{is_standby, mirror_of};
-use blkrepl_api::plans::{CHECK_INTERVAL_S, Cycle, EVERY_S, backup_interval, parse_every, parse_keep};
+use blkrepl_api::plans::{BARE_EVERY_MIN, CHECK_INTERVAL_S, Cycle, EVERY_S, backup_interval, parse_keep};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
+use blkrepl_api::time::interval;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_backup::{Backup, Directory, Format, Image, Options, Owner, Surroundings, Survey, Terms, Wish};
@@ -67,17 +68,8 @@ pub(super) struct TakeArgs {
     /// For timers: the command runs at this interval, such as 1d, perhaps on several nodes. It does nothing if such a
     /// run has made a backup in the directory within half that time. Once a week it checks the directory. Health
     /// warns when a backup is overdue.
-    #[arg(long, value_name = "TIME", value_parser = timer_interval)]
+    #[arg(long, value_name = "TIME", value_parser = interval(BARE_EVERY_MIN))]
     every: Option<u64>,
-}
-
-fn timer_interval(text: &str) -> Result<u64, Refusal> {
-    let seconds = parse_every(text)?;
-    if EVERY_S.contains(&seconds) {
-        Ok(seconds)
-    } else {
-        Err(Refusal::invalid("give a time from 1s to 366d"))
-    }
 }
 
 /// Under this name, clap takes the list for one value.

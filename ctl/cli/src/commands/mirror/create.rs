@@ -3,12 +3,12 @@
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorInvited;
 use blkrepl_api::snapshots::parse_volumes;
-use blkrepl_api::time::seconds;
+use blkrepl_api::time::interval;
 use blkrepl_api::{Differences, request};
 use blkrepl_host::console;
 use clap::{Args, ValueHint};
 
-use super::flags::{PaceArgs, TokenArgs, YEAR};
+use super::flags::{PaceArgs, TokenArgs};
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -33,7 +33,7 @@ pub(crate) struct MirrorCreateArgs {
     #[arg(long, value_name = "SERVICE", conflicts_with = "volumes")]
     service: Option<String>,
     /// How often the changes are sent.
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = seconds(1..=YEAR))]
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = interval(1))]
     every: u64,
     #[command(flatten)]
     pace: PaceArgs,

@@ -1,7 +1,7 @@
 //! The flags that several commands of `mirror` have, and the printing of a token.
 
 use blkrepl_api::size::parse_rate;
-use blkrepl_api::time::{seconds, span, with_unit};
+use blkrepl_api::time::{interval, seconds, span, with_unit};
 use blkrepl_api::{Refusal, request};
 use blkrepl_cluster::mirrors::{Dials, FarSite};
 use blkrepl_host::config::address::Address;
@@ -11,13 +11,13 @@ use clap::Args;
 use crate::run::Invocation;
 
 /// The seconds of a year.
-pub(super) const YEAR: u64 = 366 * 24 * 3600;
+const YEAR: u64 = 366 * 24 * 3600;
 
 #[derive(Debug, Args)]
 pub(super) struct PaceArgs {
     /// The age of the far site's copy above which the mirror counts as behind, such as 10m [default: three times
     /// --every, and at least 10m].
-    #[arg(long, value_name = "TIME", value_parser = seconds(2..=YEAR))]
+    #[arg(long, value_name = "TIME", value_parser = interval(1))]
     pub(super) alert_after: Option<u64>,
     /// The most that is sent in a second, such as 20MB or 100Mbit, or `none` [default: none].
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]

@@ -2,11 +2,11 @@
 
 use blkrepl_api::request;
 use blkrepl_api::snapshots::parse_volumes;
-use blkrepl_api::time::seconds;
+use blkrepl_api::time::interval;
 use blkrepl_host::config::address::Address;
 use clap::{ArgGroup, Args};
 
-use super::flags::{PaceArgs, YEAR, texts};
+use super::flags::{PaceArgs, texts};
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -33,7 +33,7 @@ pub(crate) struct MirrorSetArgs {
     #[arg(long, value_name = "SERVICE", conflicts_with = "volumes")]
     service: Option<String>,
     /// How often the changes are sent.
-    #[arg(long, value_name = "TIME", value_parser = seconds(1..=YEAR))]
+    #[arg(long, value_name = "TIME", value_parser = interval(1))]
     every: Option<u64>,
     #[command(flatten)]
     pace: PaceArgs,

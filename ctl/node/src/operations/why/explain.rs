@@ -78,7 +78,7 @@ impl Case {
             mirror: self.mirror(volume),
             attached: volume.holder().map(Into::into),
             grants: volume.grants.clone(),
-            waits: None,
+            waits: self.answers.values().find_map(|standing| standing.own.waits_of(volume.id)).cloned(),
             quorum: self.has_quorum(),
             nodes: nodes.map(|node| self.candidate(volume, node)).collect(),
             if_zone_dies: zones
