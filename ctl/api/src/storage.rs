@@ -127,9 +127,13 @@ impl StorageView {
             .then(|| format!("{label} has {free} free, and its volumes may grow by {promised}"))
     }
 
-    /// How full a pool is, if it is nearly full and its replicas may still grow.
+    /// How full a pool is, if it is nearly full. Even replicas that are written in full need room for snapshots. Only a
+    /// volume group of plain logical volumes is meant to be used up.
     pub fn fullness(&self) -> Option<String> {
-        let room = self.room.filter(|room| self.pool.is_some() && room.promised_bytes > 0)?;
+        if self.pool.is_none() || self.kind == StorageKind::Lvm {
+            return None;
+        }
+        let room = self.room?;
         let percent = room.size_bytes.saturating_sub(room.free_bytes) / room.size_bytes.div_ceil(100).max(1);
         (percent >= self.limits.warn_percent.into())
             .then(|| format!("{} is {percent}% full, with {} free", self.label(), bytes(room.free_bytes)))

@@ -183,7 +183,7 @@ fn zone_losses(kind: K) -> Losses {
 
 fn pool(kind: K) -> crate::storage::StorageView {
     let room = match kind {
-        K::PoolFull => json!({"size_bytes": 100, "free_bytes": 4, "promised_bytes": 1}),
+        K::PoolFull => json!({"size_bytes": 100, "free_bytes": 4, "promised_bytes": 0}),
         _ => json!({"size_bytes": 9, "free_bytes": 4, "promised_bytes": 5}),
     };
     let (room, error) = if kind != K::PoolUnusable { (Some(room), None) } else { (None, Some("it is gone")) };

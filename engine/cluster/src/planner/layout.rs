@@ -203,6 +203,9 @@ impl<'a> Layout<'a> {
         let state = self.state;
         let mut fixed = state.volumes_of_services();
         fixed.extend(&self.spared);
+        for place in Vec::from_iter(self.sizes.keys().cloned()) {
+            self.relieve(&place, &fixed);
+        }
         loop {
             let planned = self.moves.len();
             for volume in state.volumes.values() {
@@ -215,6 +218,40 @@ impl<'a> Layout<'a> {
                 return;
             }
         }
+    }
+
+    /// Moves replicas out of a nearly full place, the one with most data first, to places that stay roomy. The shares
+    /// do not show such a place if other files fill it.
+    fn relieve(&mut self, from: &Place, fixed: &BTreeSet<VolumeId>) {
+        let state = self.state;
+        let pool = from.1.as_deref();
+        let is_full = |layout: &Self| layout.ledger.usable(from.0, pool).is_ok_and(|it| it.is_nearly_full());
+        if !is_full(self) {
+            return;
+        }
+        let here = self.content.get(from).into_iter().flatten().map(|(_, id)| &state.volumes[id]);
+        let mut here = Vec::from_iter(here.map(|volume| (volume, Size::of(volume, self.facts))));
+        here.retain(|(volume, size)| size.data > 0 && !fixed.contains(&volume.id));
+        here.sort_by_key(|(_, size)| Reverse(size.data));
+        for (volume, size) in here {
+            if is_full(self)
+                && let Ok(to) = self.best_place(volume, from.0, pool)
+                && self.ledger.usable(to.0, to.1.as_deref()).is_ok_and(|it| it.stays_roomy(size))
+                && self.may_move(volume, from.0, to.0)
+            {
+                self.plan(volume, from.0, to);
+            }
+        }
+    }
+
+    /// True if a move that nothing forces would cost the volume no zone, and not part it from its writer.
+    fn may_move(&self, volume: &VolumeRecord, from: NodeId, to: NodeId) -> bool {
+        let id = volume.id;
+        !self.replicas[&id].contains_key(&to)
+            && self.mates(id, from, to) <= self.mates(id, from, from)
+            && self.state.node_of_writer(volume) != Some(from)
+            && !(volume.follows_writer && self.primaries.get(&id) == Some(&from))
+            && !self.memory.is_barred(id, to, self.now)
     }
 
     fn places_of(&self, pool: Option<&str>) -> Vec<Place> {
@@ -298,13 +335,7 @@ impl<'a> Layout<'a> {
         };
         let may_move = |id: &VolumeId| {
             let volume = &state.volumes[id];
-            !self.replicas[id].contains_key(&to.0)
-                && !fixed.contains(id)
-                && self.mates(*id, from.0, to.0) <= self.mates(*id, from.0, from.0)
-                && has_room(Size::of(volume, self.facts))
-                && state.node_of_writer(volume) != Some(from.0)
-                && !(volume.follows_writer && self.primaries.get(id) == Some(&from.0))
-                && !self.memory.is_barred(*id, to.0, self.now)
+            !fixed.contains(id) && self.may_move(volume, from.0, to.0) && has_room(Size::of(volume, self.facts))
         };
         // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
         let content = self.content.get(from)?;

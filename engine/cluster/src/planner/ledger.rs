@@ -123,6 +123,16 @@ impl Account {
                 && unpromised < other.unpromised as f64 / other.size as f64
     }
 
+    /// True if the place is nearly full now, whether of replicas or of other files.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        (self.free as f64) < NEARLY_FULL * self.size as f64
+    }
+
+    /// True if the place would not be nearly full even with all its replicas, and one of this size, written in full.
+    pub(super) fn stays_roomy(&self, size: Size) -> bool {
+        (self.unpromised - i128::from(size.whole)) as f64 >= NEARLY_FULL * self.size as f64
+    }
+
     /// True if a replica of this size could not be written in full, and no operator has allowed that.
     pub(super) fn is_small(&self, size: Size) -> bool {
         !self.may_overbook && self.free < size.whole.into()

@@ -269,6 +269,13 @@ fn each_replica_is_made_where_the_file_says() {
 }
 
 #[test]
+fn volumes_that_may_lie_anywhere_are_made_last_and_the_largest_of_them_first() {
+    let text = "[volume.a]\nsize = '1MiB'\ncopies = 2\n[volume.b]\nsize = '2MiB'\ncopies = 2\n\
+                [volume.c]\nsize = '1MiB'\nreplicas = ['n1', 'n2']";
+    assert_eq!(steps(&cluster(""), text, false), "volume_create c, volume_create b, volume_create a");
+}
+
+#[test]
 fn a_restart_is_foretold_and_an_interrupted_one_is_finished() {
     let two = |db: &str| format!("[service.web]\nstart = 'web'\nafter = 'db'\n[service.db]\n{db}");
     let present = cluster(&two("start = 'old'"));

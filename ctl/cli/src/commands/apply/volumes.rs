@@ -1,5 +1,6 @@
 //! Plans the steps for the tables `[volume.NAME]`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use blkrepl_api::jobs::copies_text;
@@ -54,7 +55,12 @@ pub(super) fn create(draft: &mut Draft<'_>) {
         }
     }
     let has_its_places = draft.plan.steps.is_empty();
-    new().for_each(|(name, volume)| create_one(draft, name, volume));
+    // The volumes that may lie anywhere come last, the largest first, so that they take no room that others need.
+    let mut in_order = Vec::from_iter(new());
+    in_order.sort_by_key(|(_, volume)| volume.copies.map(|_| Reverse(volume.size)));
+    for (name, volume) in in_order {
+        create_one(draft, name, volume);
+    }
     if has_its_places {
         try_creations(draft);
     } else if draft.options.is_dry_run {

@@ -586,6 +586,24 @@ fn a_rebalance_does_not_fill_a_place_that_other_files_have_made_tight() {
 }
 
 #[test]
+fn a_rebalance_relieves_a_place_that_other_files_have_filled_although_the_shares_are_even() {
+    let volumes = [vec![0, 1], vec![0, 1], vec![2, 3], vec![2, 3]].map(|nodes| (24, nodes));
+    let b = Bench::new("aaaa", volumes);
+    for (free, free_elsewhere, leaving) in [(12, 150, vec![node(0)]), (30, 150, vec![]), (12, 40, vec![])] {
+        let mut rooms = b.facts().rooms.unwrap();
+        for at in 0..4 {
+            let free = if at == 0 { free } else { free_elsewhere };
+            let room = Room { size: 200 * MIB, free: free * MIB, promised: 0, file_system: None };
+            rooms.insert(node(at), vec![(None, Ok(room))]);
+        }
+        let mut facts = b.facts();
+        facts.volumes.values_mut().for_each(|volume| volume.data = Some(24 * MIB));
+        let outlook = foresee(&b.c.state, &Task::Rebalance { only_primaries: false }, &facts, &rooms);
+        assert_eq!(Vec::from_iter(outlook.unwrap().moves.iter().map(|it| it.from)), leaving);
+    }
+}
+
+#[test]
 fn a_replica_that_an_operator_removes_during_a_move_does_not_come_back() {
     let mut b = Bench::new("aaaaa", [(8, vec![0, 1, 2])]);
     b.c.must(Purpose::Move(node(1)).command(&b.c.state, b.volume(), node(4), None));
