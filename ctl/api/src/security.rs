@@ -208,6 +208,18 @@ pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, Refusal> {
     }
 }
 
+/// Checks the life of a client's certificate, in seconds.
+///
+/// # Errors
+/// It is 0, or above 100 years.
+pub fn check_valid(seconds: u64) -> Result<(), Refusal> {
+    if (1..=100 * 365 * 24 * 3600).contains(&seconds) {
+        Ok(())
+    } else {
+        Err(Refusal::invalid("a certificate is valid for one second to 100 years"))
+    }
+}
+
 /// Parses the name of a role.
 ///
 /// # Errors

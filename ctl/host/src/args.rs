@@ -38,5 +38,5 @@ pub fn durability() -> impl TypedValueParser<Value = Durability> {
             .help("A write is acknowledged once every in-sync replica has it; a flush makes it stable"),
         PossibleValue::new("always").help("Every write is stable before it is acknowledged"),
     ])
-    .try_map(|word| serde_json::from_value::<Durability>(word.into()))
+    .try_map(|word| serde_json::from_value::<Durability>(word.to_lowercase().into()))
 }

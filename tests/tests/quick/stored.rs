@@ -104,10 +104,13 @@ const OF_FOURTH: [Kept; 6] = [
 
 /// The grant still shuts other hosts out. Ends it, so that the content can be checked.
 fn check_grant(cluster: &Cluster) -> Result<()> {
-    let own = cluster.targets_of("granted")?.remove(0);
+    let targets = cluster.targets_of("granted")?;
     wait_for("the grant to refuse", SYNC_LIMIT, || {
-        let why = Link::connect(&own, SYNC_LIMIT).err().context("it is admitted")?.to_string();
-        ensure!(why.contains("granted to web"), "{why}");
+        let mut reasons = String::new();
+        for target in &targets {
+            reasons += &Link::connect(target, SYNC_LIMIT).err().context("it is admitted")?.to_string();
+        }
+        ensure!(reasons.contains("granted to web"), "{reasons}");
         Ok(())
     })?;
     cluster.must("volume grant granted --off").map(drop)

@@ -8,6 +8,16 @@ use crate::mirrors::MirrorView;
 use crate::verify::RunState;
 use crate::{ReplicaState, ReplicaView, Role, VolumeView};
 
+/// The first thing to try for blocks without a good copy. A replica that has come back may have them.
+pub(super) fn how_to_heal(volume: &VolumeView) -> String {
+    let verify = format!("`blkrepl volume verify {}` heals what another replica has", volume.name);
+    if volume.in_sync.len() < volume.replicas.len() {
+        format!("bring back the replica that is away, and then {verify}")
+    } else {
+        verify
+    }
+}
+
 /// A disk is named for a week after it last returned a wrong block.
 const ROT_NAMED_S: u64 = 7 * 86_400;
 
@@ -25,9 +35,10 @@ pub(super) fn of(volume: &VolumeView, mirror: Option<&MirrorView>) -> Vec<Found>
     {
         let text =
             format!("volume {name} has no good copy of {}, from {}", blocks(sums.bad_blocks), first.place());
+        let heal = how_to_heal(volume);
         let advice = format!(
-            "reading there is an I/O error until it is overwritten; bring back a replica that is away, restore from a \
-             backup, or use `blkrepl volume verify {name} --accept`"
+            "reading there is an I/O error until it is overwritten; {heal}. Otherwise restore from a backup, or use \
+             `blkrepl volume verify {name} --accept`"
         );
         let mirror = if first.in_snapshot_space { None } else { mirror };
         let advice = match mirror {
@@ -39,8 +50,8 @@ pub(super) fn of(volume: &VolumeView, mirror: Option<&MirrorView>) -> Vec<Found>
                 format!("`blkrepl mirror verify {}` heals what the standby has; else {advice}", mirror.name)
             }
             None if first.in_snapshot_space => format!(
-                "bring back a replica that is away, or delete the snapshots that `blkrepl snapshot list {name}` shows \
-                 as damaged; `blkrepl volume verify {name} --accept` keeps them with their wrong content"
+                "{heal}. Otherwise delete the snapshots that `blkrepl snapshot list {name}` shows as damaged; \
+                 `blkrepl volume verify {name} --accept` keeps them with their wrong content"
             ),
             None => advice,
         };

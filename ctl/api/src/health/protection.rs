@@ -19,7 +19,10 @@ pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
     {
         let enlarge = format!("`blkrepl volume set {name} --snapshot-space {}`", doubled(status.space_bytes));
         found.extend(
-            rollback(name, points).into_iter().chain(lost_pinned(name, points)).chain(damaged(name, points)),
+            rollback(name, points)
+                .into_iter()
+                .chain(lost_pinned(name, points))
+                .chain(damaged(volume, points)),
         );
         let lately = volume.schedule.as_ref().and_then(|schedule| schedule.evicted_age_s);
         found.extend(
@@ -68,10 +71,12 @@ fn lost_pinned(name: &str, points: &PointsSummary) -> Option<Found> {
     Some((K::PinnedSnapshotLost, text, advice))
 }
 
-fn damaged(name: &str, points: &PointsSummary) -> Option<Found> {
+fn damaged(volume: &VolumeView, points: &PointsSummary) -> Option<Found> {
+    let name = &volume.name;
     let text = format!("a part of the snapshot {name}@{} cannot be read", points.last_damaged.as_ref()?);
     let advice = format!(
-        "bring back a replica that is away, or delete what `blkrepl snapshot list {name}` shows as damaged"
+        "{}. Otherwise delete what `blkrepl snapshot list {name}` shows as damaged",
+        super::checksums::how_to_heal(volume)
     );
     Some((K::SnapshotDamaged, text, advice))
 }

@@ -44,9 +44,14 @@ impl Names for Vec<String> {
 
 impl<T> Names for BTreeMap<String, T> {
     fn change_each(&mut self, change: &mut dyn FnMut(&mut String)) {
-        for (mut name, value) in std::mem::take(self) {
-            change(&mut name);
-            self.insert(name, value);
+        for old in Vec::from_iter(self.keys().cloned()) {
+            let mut new = old.clone();
+            change(&mut new);
+            // Of two entries for one volume, neither may replace the other.
+            if !self.contains_key(&new) {
+                let value = self.remove(&old);
+                self.extend(value.map(|value| (new, value)));
+            }
         }
     }
 }
@@ -102,6 +107,7 @@ mod tests {
                 json!({"op": "snapshot_list", "volume": name}),
                 json!({"op": "partial_status", "volumes": [name, unknown, "id:x", "other"]}),
                 json!({"op": "client_add", "client": "web", "volumes": {name: "read_only"}}),
+                json!({"op": "client_add", "client": "web", "volumes": {&known: "read_write", "db": "read_only"}}),
                 json!({"op": "volume_create", "volume": "copy", "size": 0, "from": format!("{name}@monday")}),
             ]
         };

@@ -13,7 +13,7 @@ use crate::checksums::{parse_switch, switch_word};
 use crate::keywords::is_off;
 use crate::refusal::Refusal;
 use crate::size::{bytes, exact_size, parse_size_up_to};
-use crate::time::{millis, seconds};
+use crate::time::{exact_span, millis, seconds};
 
 /// How a value is read and written.
 pub(super) trait Kind: 'static {
@@ -146,10 +146,14 @@ pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
     if is_off(text) {
         return Ok(0);
     }
-    if text.trim().parse::<u64>().is_ok() {
-        return Err(Refusal::invalid("give a time such as 30m, or never"));
+    let has_unit = text.trim().parse::<u64>().is_err();
+    match seconds(RESTORE_AFTER_S)(text) {
+        Ok(seconds) if has_unit => Ok(seconds),
+        _ => {
+            let [least, most] = [*RESTORE_AFTER_S.start(), *RESTORE_AFTER_S.end()].map(exact_span);
+            Err(Refusal::invalid(format!("give a time from {least} to {most}, such as 30m, or never")))
+        }
     }
-    seconds(RESTORE_AFTER_S)(text)
 }
 
 /// How many client hosts may be attached to a volume at once.

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
+use blkrepl_api::Refusal;
 use blkrepl_host::args::path;
 use blkrepl_storage::durable;
 use blkrepl_tls::{Key, PublicKey, text};
@@ -33,17 +34,18 @@ impl KeyArgs {
         let pem = read(&file)?.public_pem();
         // No node would take the public key of another kind.
         PublicKey::from_pem(&pem).map_err(|_| {
-            anyhow!(
+            Refusal::invalid(format!(
                 "{} is no key of ECDSA P-256; name a new file, and this command makes one",
                 file.display()
-            )
+            ))
         })?;
         invocation.print(&json!({"public_key": pem}), || pem.clone())
     }
 }
 
 pub(crate) fn read(file: &Path) -> Result<Key> {
-    Key::from_pem(&text_of(file)?).with_context(|| file.display().to_string())
+    Key::from_pem(&text_of(file)?)
+        .map_err(|why| Refusal::invalid(format!("{}: {why}", file.display())).into())
 }
 
 /// Reads a public key in PEM form.
@@ -52,9 +54,11 @@ pub(crate) fn read_public(file: &Path) -> Result<String> {
     let shown = file.display();
     ensure!(
         !pem.contains("PRIVATE KEY"),
-        "{shown} is a private key; `blkrepl client key {shown}` prints its public key"
+        Refusal::invalid(format!(
+            "{shown} is a private key; `blkrepl client key {shown}` prints its public key"
+        ))
     );
-    PublicKey::from_pem(&pem).with_context(|| shown.to_string())?;
+    PublicKey::from_pem(&pem).map_err(|why| Refusal::invalid(format!("{shown}: {why}")))?;
     Ok(pem)
 }
 

@@ -31,8 +31,9 @@ pub(crate) struct OwnJob(Arc<Shared>);
 struct Shared {
     socket: PathBuf,
     interrupt: Interrupt,
-    /// While the job runs: its id, and the request that has begun it. Locked during each report.
-    record: Mutex<Option<(u64, JobBegin)>>,
+    /// While the job runs: its ids, and the request that has begun it. Locked during each report. The last id is the
+    /// present one; the job gets a new id whenever the leader has taken the command for dead.
+    record: Mutex<Option<(Vec<u64>, JobBegin)>>,
     stage: Mutex<Stage>,
 }
 
@@ -76,7 +77,7 @@ impl OwnJob {
     pub(crate) fn begin(&self, request: JobBegin) -> bool {
         let request = JobBegin { is_local: Folder::of(&self.0.socket).is_none(), ..request };
         let Ok(job) = client::ask(&self.0.socket, &request, client::ANSWER_TIMEOUT) else { return false };
-        *lock(&self.0.record) = Some((job.progress.id, request));
+        *lock(&self.0.record) = Some((vec![job.progress.id], request));
         let shared = Arc::downgrade(&self.0);
         // The thread is never joined; it ends with the job or with the process.
         std::thread::spawn(move || keep_reporting(&shared));
@@ -104,14 +105,16 @@ impl OwnJob {
 
     /// Ends the job with the result of its work, and returns that result.
     pub(crate) fn end<T>(&self, result: Result<T>) -> Result<T> {
-        if let Some((job, _)) = lock(&self.0.record).take() {
+        if let Some((ids, _)) = lock(&self.0.record).take() {
             let (state, text) = match &result {
                 Ok(_) => (JobState::Done, String::new()),
                 Err(_) if self.interrupt().is_set() => (JobState::Cancelled, String::new()),
                 Err(error) => (JobState::Failed, with_next_step(error)),
             };
-            let report = JobReport { job, state, text, percent: 0 };
-            let _ends_by_its_silence = client::ask(&self.0.socket, &report, ANSWER_TIMEOUT);
+            for job in ids {
+                let report = JobReport { job, state, text: text.clone(), percent: 0 };
+                let _ends_by_its_silence = client::ask(&self.0.socket, &report, ANSWER_TIMEOUT);
+            }
         }
         result
     }
@@ -130,8 +133,9 @@ impl Shared {
     /// Reports once. False if there is nothing to report any more.
     fn report(&self) -> bool {
         let mut record = lock(&self.record);
-        let Some((id, begin)) = record.as_mut() else { return false };
-        let report = lock(&self.stage).report(*id, Instant::now());
+        let Some((ids, begin)) = record.as_mut() else { return false };
+        let Some(&id) = ids.last() else { return false };
+        let report = lock(&self.stage).report(id, Instant::now());
         let Ok(job) = client::ask(&self.socket, &report, ANSWER_TIMEOUT) else { return true };
         match job.state {
             JobState::Running | JobState::Stuck => {}
@@ -143,7 +147,7 @@ impl Shared {
             // The leader has taken this command for dead, perhaps while its node restarted.
             JobState::Done | JobState::Failed => {
                 let again = JobBegin { stops: Vec::new(), ..begin.clone() };
-                *id = client::ask(&self.socket, &again, ANSWER_TIMEOUT).map_or(*id, |job| job.progress.id);
+                ids.extend(client::ask(&self.socket, &again, ANSWER_TIMEOUT).map(|job| job.progress.id));
             }
         }
         true

@@ -15,11 +15,15 @@ pub fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(),
 
 /// The volume with this name. A volume that the asking client may not see counts as unknown.
 pub fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, Refusal> {
+    if let Some(id) = meant::id_of(name) {
+        return match state.volumes.get(&id).filter(|volume| sees(volume)) {
+            Some(volume) if volume.name == name => Ok(volume),
+            Some(volume) => Err(RefusalKind::Overtaken
+                .with(format!("volume {name} was renamed to {} meanwhile; repeat the request", volume.name))),
+            None => Err(Refusal::unknown_volume_id(id)),
+        };
+    }
     if let Some(volume) = state.volume_by_name(name).filter(|volume| sees(volume)) {
-        if meant::is_other(volume) {
-            let text = format!("volume {name} was renamed or deleted meanwhile; see `blkrepl volume list`");
-            return Err(RefusalKind::NotFound.with(text));
-        }
         return Ok(volume);
     }
     if let Some(id) = id_in(name) {

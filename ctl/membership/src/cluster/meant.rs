@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::Request;
-use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
 
 use super::asker;
@@ -37,34 +37,37 @@ impl Meant {
     }
 }
 
-/// True if the present request means another volume by this volume's name.
-pub(super) fn is_other(volume: &VolumeRecord) -> bool {
-    MEANT.try_with(|meant| meant.0.get(&volume.name).is_some_and(|id| *id != volume.id)).unwrap_or(false)
+/// The volume that the present request means by this name, if the request has named it by its id.
+pub(super) fn id_of(name: &str) -> Option<VolumeId> {
+    MEANT.try_with(|meant| meant.0.get(name).copied()).ok().flatten()
 }
 
 #[cfg(test)]
 mod tests {
     use blkrepl_api::RefusalKind;
     use blkrepl_api::request::{Demote, by_id};
+    use blkrepl_cluster::VolumeRecord;
     use blkrepl_cluster::fixture::{Cluster, VOL};
 
     use super::*;
     use crate::cluster::lookup::find_volume;
 
     #[tokio::test]
-    async fn a_name_that_has_passed_to_another_volume_finds_none() {
+    async fn an_id_finds_no_heir_of_its_name_and_is_not_found_only_if_its_volume_is_gone() {
         let before = Cluster::pair().state;
         let volume = &before.volumes[&VOL];
         let mut after = ClusterState::default();
         let other = VolumeId(VOL.0 + 1);
         after.volumes.insert(other, VolumeRecord { id: other, ..volume.clone() });
+        let mut renamed = after.clone();
+        renamed.volumes.insert(VOL, VolumeRecord { name: "new".into(), ..volume.clone() });
 
         let mut request = Demote { volume: by_id(VOL) }.into();
         let meant = Meant::by(&mut request, &before);
         assert_eq!(request, Demote { volume: volume.name.clone() }.into());
         let found = |state| find_volume(state, &volume.name).map(|it| it.id).map_err(|why| why.kind);
-        let both = meant.holds_in(async { [found(&before), found(&after)] }).await;
-        assert_eq!(both, [Ok(VOL), Err(RefusalKind::NotFound)]);
+        let all = meant.holds_in(async { [&before, &after, &renamed].map(found) }).await;
+        assert_eq!(all, [Ok(VOL), Err(RefusalKind::NotFound), Err(RefusalKind::Overtaken)]);
         assert_eq!(found(&after), Ok(other));
     }
 }

@@ -1,9 +1,10 @@
 //! Submits the commands of operators to Raft, or tries them on a copy of the cluster state.
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{Applied, ClusterOp, Level, Refused, judge};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Level, Refused, judge};
 use blkrepl_core::types::LogIndex;
 use blkrepl_raft::SubmitError;
+use std::sync::Arc;
 
 use super::Cluster;
 
@@ -52,8 +53,15 @@ impl Cluster {
 
     /// As [`Self::judge`], for [`Self::submit_together`].
     pub fn judge_together(&self, ops: Vec<ClusterOp>) -> Result<(), Refusal> {
-        match judge(&self.state(), self.config.id, ops) {
-            Ok(()) | Err(Refused::Overtaken(_)) => Ok(()),
+        self.foresee(ops).map(drop)
+    }
+
+    /// As [`Self::judge_together`]. Returns the state after the operations, or the present one if they are overtaken.
+    pub fn foresee(&self, ops: Vec<ClusterOp>) -> Result<Arc<ClusterState>, Refusal> {
+        let state = self.state();
+        match judge(&state, self.config.id, ops) {
+            Ok(after) => Ok(Arc::new(after)),
+            Err(Refused::Overtaken(_)) => Ok(state),
             Err(why) => Err(why.into()),
         }
     }

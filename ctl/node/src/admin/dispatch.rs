@@ -8,7 +8,7 @@ use blkrepl_api::intent::IntentView;
 use blkrepl_api::notify::channels;
 use blkrepl_api::request::{AnsweredBy, CaughtUp, Greeting, VolumeWatch};
 use blkrepl_api::security::ClientView;
-use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, StatusView, TypedRequest};
+use blkrepl_api::{Policy, Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView, TypedRequest};
 use blkrepl_host::task;
 use blkrepl_membership::cluster::meant::Meant;
 use blkrepl_membership::cluster::{Cluster, asker};
@@ -84,8 +84,26 @@ impl AdminApi for Dispatcher {
 
     fn handle(&self, request: Request) -> ReplyFuture {
         let dispatcher = self.clone();
-        Box::pin(async move { dispatch(&dispatcher, request).await })
+        Box::pin(async move {
+            let is_about_cluster = request.answered_by() == AnsweredBy::FullNode;
+            match dispatch(&dispatcher, request).await {
+                Reply::Error(RefusalBody::Full(why)) if is_about_cluster => {
+                    doubted(&dispatcher.cluster, why).await.into()
+                }
+                reply => reply,
+            }
+        })
     }
+}
+
+/// A node that is cut off cannot know that a thing does not exist, and a script would take it for deleted.
+async fn doubted(cluster: &Cluster, why: Refusal) -> Refusal {
+    if why.kind == RefusalKind::NotFound
+        && let Err(cut_off) = cluster.check_current().await
+    {
+        return cut_off.reworded(|text| format!("{why}. But this node may be out of date: {text}"));
+    }
+    why
 }
 
 async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<(), Refusal> {

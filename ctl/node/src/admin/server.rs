@@ -393,7 +393,13 @@ impl AdminServer {
     }
 }
 
+/// Another release may have sent an unknown request, field or word. Any other fault is the sender's.
 pub(super) fn not_understood(error: &serde_json::Error) -> Refusal {
+    // serde has no other way to tell these apart.
+    let of_serde = error.to_string();
+    if !["unknown variant", "unknown field"].iter().any(|start| of_serde.starts_with(start)) {
+        return Refusal::invalid(format!("this node does not understand the request ({error}); correct it"));
+    }
     RefusalKind::Unsupported.with(format!(
         "this node does not understand the request ({error}); use a blkrepl of its version ({})",
         env!("CARGO_PKG_VERSION")
@@ -563,6 +569,24 @@ mod tests {
         let mut lines = std::io::BufReader::new(stream).lines();
         assert!(lines.next().unwrap().unwrap().contains("does not understand"));
         assert_eq!(lines.next().unwrap().unwrap(), r#"{"ok":"status"}"#);
+    }
+
+    #[test]
+    fn only_what_another_release_may_know_is_blamed_on_the_release() {
+        for (request, kind) in [
+            (r#"{"op":"fly"}"#, RefusalKind::Unsupported),
+            (r#"{"op":"demote","volume":"v","gently":true}"#, RefusalKind::Unsupported),
+            (r#"{"op":"demote"}"#, RefusalKind::Invalid),
+            (r#"{"op":"volume_resize","volume":"v","size":-1}"#, RefusalKind::Invalid),
+            (r#"{"op":"snapshot_schedule","volumes":["v"],"keep":"12x1m"}"#, RefusalKind::Invalid),
+            ("{", RefusalKind::Invalid),
+        ] {
+            assert_eq!(
+                not_understood(&read_request(request.as_bytes()).0.unwrap_err()).kind,
+                kind,
+                "{request}"
+            );
+        }
     }
 
     /// Programs written for the first release expect a refusal to be a plain string.

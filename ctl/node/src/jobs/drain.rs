@@ -124,7 +124,7 @@ async fn foresee(
         lines.push(format!("the primary of {} would move {how}", volume.name));
     }
     if !stuck.is_empty() {
-        return Err(no_relief(&stuck, &format!("so {name} would go on serving")).into());
+        return Err(no_relief(&stuck, &format!("so {name} would go on serving")));
     }
     lines.push(format!("{name} would serve nothing"));
     Ok(Done::of_cluster(lines.join("\n")))
@@ -182,9 +182,20 @@ pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refu
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
     let jobs = Vec::from_iter(state.jobs.ended_by_undrain(id));
-    let cancelled = String::from_iter(
+    let mut cancelled = String::from_iter(
         jobs.iter().map(|job| format!(". Job {}, `{}`, is cancelled", job.id, job.order.command)),
     );
+    let moving = state.volumes.values().filter_map(|volume| Some((volume, volume.relocation?)));
+    let moving = Vec::from_iter(moving.filter(|(_, relocation)| relocation.from == id));
+    if let Some((first, relocation)) = moving.first() {
+        cancelled += &format!(
+            ". But {name} still loses its replicas of {}, which are being moved. To keep one, give its move up: \
+             `blkrepl volume remove-replica {} --on {}`",
+            listed(&Vec::from_iter(moving.iter().map(|(volume, _)| &volume.name))),
+            first.name,
+            state.node_label(relocation.to)
+        );
+    }
     if !state.does_full_part(id) || !jobs.is_empty() {
         runner.cluster.submit(ClusterOp::SetDuty { node: id, duty: None }).await?;
         runner

@@ -15,9 +15,9 @@ use blkrepl_membership::cluster::lookup::find_node;
 use blkrepl_membership::cluster::rpc::STATUS_CALL_TIMEOUT;
 use blkrepl_membership::events::NewEvent;
 
-use super::drain::foresee_services;
 use super::JobRunner;
 use super::attend::Stage;
+use super::drain::foresee_services;
 use crate::operations::node::join::meaning;
 use crate::operations::volume::removal::{self, RemovalOptions};
 use crate::operations::volume::{locations, replicas};

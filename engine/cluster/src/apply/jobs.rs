@@ -28,6 +28,7 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
         JobOp::End(id, end) => {
             if end == End::Done {
                 note_emptied_pools(state, id);
+                correct_failed_import(state, id);
             }
             state.jobs.end(|job| job.id == id, &end);
         }
@@ -46,6 +47,15 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
 
 fn find_running(state: &mut ClusterState, id: u64) -> Option<&mut Job> {
     state.jobs.all.iter_mut().find(|job| job.id == id && job.end.is_none())
+}
+
+/// The leader has taken the command of an import for dead, and yet that command has finished. The record must not
+/// advise repeating it.
+fn correct_failed_import(state: &mut ClusterState, id: u64) {
+    let is_meant = |job: &&mut Job| job.id == id && job.order.task.import().is_some();
+    if let Some(Job { end: Some(end @ End::Failed(_)), .. }) = state.jobs.all.iter_mut().find(is_meant) {
+        *end = End::Done;
+    }
 }
 
 fn note_emptied_pools(state: &mut ClusterState, id: u64) {
@@ -70,6 +80,11 @@ fn begin(state: &mut ClusterState, order: Order) -> Result<(), Refused> {
             if has_replicas { check_data_node(state, heir.node) } else { check_node(state, heir.node) }
         })?,
         _ => {}
+    }
+    // Of two equal commands that came at once, the second watches the job of the first.
+    let is_twin = |job: &Job| job.order.task == *task && job.order.command == order.command;
+    if state.jobs.moving().any(|job| is_twin(job) && job.progress.obstacle.is_none()) {
+        return Ok(());
     }
     // A removal beside one of these would drop the copies that it is about to move.
     let is_rival = |job: &Job| {

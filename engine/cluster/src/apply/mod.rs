@@ -99,12 +99,13 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     applied
 }
 
-/// Says whether `state` would refuse one of these operations of the node `origin`, and changes nothing.
+/// Says whether `state` would refuse one of these operations of the node `origin`, and changes nothing. Returns
+/// the state that would follow.
 ///
 /// # Errors
 /// The refusal that [`apply`] would give, as a value at any feature level.
-pub fn judge(state: &ClusterState, origin: NodeId, ops: Vec<ClusterOp>) -> Result<(), Refused> {
-    on_copy(state, LogIndex(state.applied.0 + 1), origin, ops).map(drop)
+pub fn judge(state: &ClusterState, origin: NodeId, ops: Vec<ClusterOp>) -> Result<ClusterState, Refused> {
+    on_copy(state, LogIndex(state.applied.0 + 1), origin, ops).map(|(_, copy)| copy)
 }
 
 /// Applies operations to a copy of the state. Returns the last epoch that one of them has named, and the copy.

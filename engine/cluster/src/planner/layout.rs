@@ -335,7 +335,9 @@ impl<'a> Layout<'a> {
         };
         let may_move = |id: &VolumeId| {
             let volume = &state.volumes[id];
-            !fixed.contains(id) && self.may_move(volume, from.0, to.0) && has_room(Size::of(volume, self.facts))
+            !fixed.contains(id)
+                && self.may_move(volume, from.0, to.0)
+                && has_room(Size::of(volume, self.facts))
         };
         // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
         let content = self.content.get(from)?;

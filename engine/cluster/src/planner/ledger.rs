@@ -367,7 +367,7 @@ impl<'a> Ledger<'a> {
             Unfit::Emptied => {
                 Refusal::failed(format!("{place} was emptied; repeat its `blkrepl pool add` to use it again"))
             }
-            Unfit::Silent => Refusal::failed(format!("{name} does not answer")),
+            Unfit::Silent => RefusalKind::Unreachable.with(format!("{name} does not answer")),
             Unfit::Unusable(why) => Refusal::failed(format!("{name}: {why}")),
             Unfit::Full => {
                 RefusalKind::NoRoom.with(format!("{name} has too little free room; see `blkrepl status`"))

@@ -19,6 +19,7 @@ use super::round::{Round, Stand};
 use super::step::{Addition, Purpose, Step, Wait};
 use crate::level::Level;
 use crate::refusal::Refusal;
+use crate::state::findings::{self, FindingKey, FindingKind};
 use crate::state::jobs::{Removal, Task};
 use crate::state::wish::Replacement;
 use crate::state::{ClusterState, NodeKind, VolumeRecord};
@@ -59,7 +60,8 @@ impl<'a> Inspector<'a> {
         let state = self.state;
         let rebuilt = state.pools.rebuilds.iter().filter(|(_, it)| it.under_way.is_some()).map(|(id, _)| *id);
         let others = state.volumes.values().filter(|volume| self.differs(volume)).map(|volume| volume.id);
-        rebuilt.filter(|id| state.volumes.contains_key(id)).chain(others).collect()
+        let doomed = doomed(state).map(|(id, _)| id);
+        rebuilt.chain(doomed).filter(|id| state.volumes.contains_key(id)).chain(others).collect()
     }
 
     fn differs(&self, volume: &VolumeRecord) -> bool {
@@ -93,11 +95,31 @@ impl<'a> Inspector<'a> {
     }
 }
 
+/// The replicas in sync whose files were deleted, of the volumes whose copies the cluster restores. Such a replica ends
+/// when its node stops, so it is moved while it can still be read.
+fn doomed(state: &ClusterState) -> impl Iterator<Item = (VolumeId, NodeId)> {
+    let deleted = state.findings.open.iter().filter_map(|finding| match finding.key {
+        FindingKey { kind: FindingKind::FileDeleted, subject: findings::Subject::Replica(id, node) } => {
+            Some((id, node))
+        }
+        _ => None,
+    });
+    deleted.filter(|(id, node)| {
+        state.pools.rebuilds.contains_key(id)
+            && state.volumes.get(id).is_some_and(|it| it.member(*node).is_some())
+    })
+}
+
 /// A replica that has never been in sync, on a node that no operator has named. Another node will do as well.
 fn unfinished_copy(volume: &VolumeRecord) -> Option<NodeId> {
     let wish = volume.wish.as_ref().filter(|wish| volume.replicas.len() <= wish.copies)?;
     let new = volume.replicas.iter().filter(|replica| replica.last_member.is_none());
     new.map(|replica| replica.node).find(|node| volume.member(*node).is_none() && !wish.nodes.contains(node))
+}
+
+/// A drained node is expected back, unless it was emptied.
+fn is_expected_back(state: &ClusterState, node: NodeId) -> bool {
+    !state.does_full_part(node) && !state.jobs.emptied.contains(&node)
 }
 
 /// The pool in which the cluster puts a new replica of a volume. A pool into which an operator has moved one of its
@@ -140,15 +162,18 @@ impl Round<'_> {
             let blocks_rebuild = is_held && self.lost(volume).next().is_some();
             let text = match stand {
                 Stand::Awaits(node) => {
-                    let is_rebuilt = replacement.is_none()
-                        && self.restore_after(volume).is_some()
-                        && state.does_full_part(node);
-                    let or = if is_rebuilt {
-                        ", or the cluster replaces it after the restore-after time"
+                    let name = state.node_label(node);
+                    let or = if replacement.is_some() || self.restore_after(volume).is_none() {
+                        String::new()
+                    } else if is_expected_back(state, node) && self.removal_of(node).is_none() {
+                        format!(
+                            "; it is not replaced while {name} is drained. If {name} is gone, type \
+                             `blkrepl node undrain {name}`"
+                        )
                     } else {
-                        ""
+                        ", or the cluster replaces it after the restore-after time".into()
                     };
-                    format!("the replica on {} has to get in sync{or}", state.node_label(node))
+                    format!("the replica on {name} has to get in sync{or}")
                 }
                 _ => self.words(volume, &stand),
             };
@@ -177,13 +202,12 @@ impl Round<'_> {
             && self.memory.stall(volume.id, node).is_some_and(|stall| stall >= limit)
     }
 
-    /// The replicas that count as lost [L3]. A drained node is expected back, unless it was emptied. A job that removes
-    /// a node sees to its replicas, as long as it can.
+    /// The replicas that count as lost [L3]. A job that removes a node sees to its replicas, as long as it can.
     fn lost<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
         let state = self.state;
         volume.nodes().filter(move |&node| {
             self.restore_after(volume).is_some_and(|after| self.is_overdue(volume, node, after))
-                && (state.does_full_part(node) || state.jobs.emptied.contains(&node))
+                && !is_expected_back(state, node)
                 && !state.jobs.removals().any(|(job, it)| it.node == node && job.progress.obstacle.is_none())
         })
     }
@@ -231,6 +255,10 @@ impl Round<'_> {
                 return Some(Stand::Held(Obstacle { refusal: Refusal::failed(text), may_pass: true }));
             }
             return Some(self.add(volume, &[Purpose::Missing]));
+        }
+        let deleted = doomed(self.state).filter(|(id, _)| *id == volume.id);
+        if let moves @ [_, ..] = &Vec::from_iter(deleted.map(|(_, node)| Purpose::Move(node)))[..] {
+            return Some(self.add(volume, moves));
         }
         let is_bound = |node: &NodeId| {
             has_own_disk(self.state, self.facts, volume, *node)
@@ -299,11 +327,12 @@ impl Round<'_> {
             )));
         }
         let demand = Demand::of_cluster(size, pool, volume.nodes(), leaving, failures);
-        // Outside a job, a replica in sync moves only to a better zone.
+        // Outside a job, a sound replica in sync moves only to a better zone.
         let crowded = leaving.filter(|node| {
             matches!(purpose, Purpose::Move(_))
                 && self.removal_of(*node).is_none()
                 && volume.member(*node).is_some()
+                && doomed(state).all(|doomed| doomed != (volume.id, *node))
         });
         let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
         if !self.may_step(volume) {

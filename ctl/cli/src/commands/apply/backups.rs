@@ -59,11 +59,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                 former,
                 dry_run: false,
             };
-            if has_grace && can_be_tried(draft, name, plan) {
-                let mut trial = BackupPlan { dry_run: true, ..request.clone() };
-                // The file may bring the service.
-                trial.plan.settings.freeze = false;
-                draft.plan.trials.push(trial.into());
+            if has_grace && let Some(plan) = for_trial(draft, name, plan) {
+                draft.plan.trials.push(BackupPlan { plan, dry_run: true, ..request.clone() }.into());
             }
             draft.step(Step::Change(request.into()));
         }
@@ -77,11 +74,20 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// True if a node can judge the plan before the file's other steps: what it covers exists, and no other plan changes.
-fn can_be_tried(draft: &Draft<'_>, name: &str, plan: &PlanSpec) -> bool {
+/// The plan as a node can judge it before the file's other steps: without the volumes and the service that the file
+/// brings. `None` if another plan changes, which may free the directory.
+fn for_trial(draft: &Draft<'_>, name: &str, plan: &PlanSpec) -> Option<PlanSpec> {
     let now = &draft.present.setup;
-    let has_volumes = |service| now.services.get(service).is_some_and(|it| !it.spec.volumes.is_empty());
-    plan.volumes.iter().all(|volume| now.volumes.contains_key(volume))
-        && plan.service.as_ref().is_none_or(has_volumes)
-        && now.plans.iter().all(|(other, its)| other == name || draft.target.plans.get(other) == Some(its))
+    if now.plans.iter().any(|(other, its)| other != name && draft.target.plans.get(other) != Some(its)) {
+        return None;
+    }
+    let mut trial = plan.clone();
+    trial.settings.freeze = false;
+    trial.volumes.retain(|volume| now.volumes.contains_key(volume));
+    trial.service.take_if(|service| now.services.get(service).is_none_or(|it| it.spec.volumes.is_empty()));
+    // Only a plan by labels may cover no volume.
+    if trial.volumes.is_empty() && trial.service.is_none() && trial.labels.is_empty() {
+        trial.labels.insert("new-in-file".into(), name.into());
+    }
+    Some(trial)
 }

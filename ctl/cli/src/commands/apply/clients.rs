@@ -7,6 +7,7 @@ use std::path::Path;
 use blkrepl_api::VolumeSpec;
 use blkrepl_api::events::wall_ms;
 use blkrepl_api::request::{ClientAdd, ClientRemove, ClientSet, VolumeSet};
+use blkrepl_api::security::check_valid;
 use blkrepl_api::security::{Access, ClientRole};
 use blkrepl_cluster::Level;
 
@@ -155,8 +156,11 @@ fn check_new(draft: &mut Draft<'_>, name: &str, client: &Client, dir: &Path) {
     if name == "none" || name.parse::<IpAddr>().is_ok() || status.nodes.iter().any(|node| node.name == name) {
         draft.places.wrong(&path, "a client cannot be named like a node, an address or `none`");
     }
-    if client.expires.is_some_and(|end| end <= wall_ms() / 1000) {
+    let valid = client.expires.map(|end| end.saturating_sub(wall_ms() / 1000));
+    if valid == Some(0) {
         draft.places.wrong(&["client", name, "expires"], "that date has passed; write a later one");
+    } else if let Some(Err(why)) = valid.map(check_valid) {
+        draft.places.wrong(&["client", name, "expires"], why);
     }
     if files::holds_certificates(dir) {
         let why =

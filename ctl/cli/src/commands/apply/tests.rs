@@ -330,6 +330,7 @@ fn what_the_cluster_would_refuse_is_refused_beforehand() {
         ("[client.n1]", "like a node"),
         ("[client.a]\nvolumes = 'x'", "line 2, key client.a.volumes"),
         ("[client.a]\nexpires = '2001-01-01'", "has passed"),
+        ("[client.a]\nexpires = '9999-12-31'", "100 years"),
         ("[notify]\nmail = ['a@b']\ninterval = 0", "line 3, key notify.interval"),
     ] {
         let why = refusal(&present, text, false);

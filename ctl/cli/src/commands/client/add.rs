@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use blkrepl_api::request::{ClientAdd, Clients};
 use blkrepl_api::security::{Access, ClientRole, parse_role};
-use blkrepl_api::time::parse_period;
+use blkrepl_api::time::{parse_period, span};
 use blkrepl_api::{Differences, Refusal, RefusalKind, word};
 use blkrepl_cluster::Level;
 use blkrepl_host::args::{local_path, path};
@@ -137,7 +137,7 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let volumes = args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect();
     let role = args.role.or(old.as_ref().and_then(|old| old.role));
     let request = ClientAdd { client: name.clone(), volumes, valid_s: args.valid, replace, role, public_key };
-    let notes = files::issue(invocation, &request, old.is_none(), &dir, "--dir")?;
+    let mut notes = files::issue(invocation, &request, old.is_none(), &dir, "--dir")?;
     let volume = args.volume.first().map_or("VOLUME", String::as_str);
     let there = match role {
         Some(ClientRole::Host) => "blkrepl client heartbeat --admin DIR".into(),
@@ -149,5 +149,6 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     };
     let how = if key.is_some() { "beside its client-key.pem" } else { "and to no other" };
     let text = format!("wrote {shown}; move it to the machine of {name}, {how}. There:\n  {there}");
+    notes.extend(args.valid.map(|seconds| format!("The certificate is valid for {}.", span(seconds))));
     Ok(Added { client: name.clone(), dir, text: [vec![text], notes].concat().join("\n") })
 }

@@ -28,7 +28,7 @@ use super::places::Places;
 use super::present::parse_date;
 use super::print::volume_keys;
 use super::{Client, Mirror, Schedule, Service, Setup, Volume, protection};
-use crate::commands::service;
+use crate::commands::{notify, service};
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -250,7 +250,7 @@ fn accept(
     let kind =
         kinds().find(|kind| kind.word() == key).ok_or_else(|| unknown(kinds().map(FindingKind::word)))?;
     if kind.about() == About::Cluster {
-        risks.extend(value.as_bool().context("write true or false")?.then_some((kind, None)));
+        risks.extend(parse_switch(&text(value))?.then_some((kind, None)));
     } else {
         risks.extend(names(value)?.into_iter().map(|name| (kind, Some(name))));
     }
@@ -350,7 +350,7 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
                 let rules = names(value).map_or_else(|_| text(value), |rules| rules.join(","));
                 blkrepl_cluster::Schedule::check_keep(schedule.keep.insert(rules.parse()?))?;
             }
-            "freeze" => schedule.freeze = value.as_bool().context("write true or false")?,
+            "freeze" => schedule.freeze = parse_switch(&text(value))?,
             _ => bail!(unknown(["service", "with", "keep", "freeze"])),
         }
         Ok(())
@@ -399,18 +399,18 @@ fn client(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Client> 
 }
 
 /// The settings are not validated here, because they may lack secrets that the cluster has.
-fn notify(places: &mut Places, part: Part<'_>) -> Option<Settings> {
+fn notify(places: &mut Places, mut part: Part<'_>) -> Option<Settings> {
     let known = serde_json::to_value(Settings::default()).ok()?;
     let known = known.as_object()?;
-    for key in part.get_ref().as_table().into_iter().flat_map(DeTable::keys) {
-        let key: &str = key.get_ref();
-        if !known.contains_key(key) {
-            places.wrong(&["notify", key], unknown(known.keys()));
-        }
-    }
-    if !part.get_ref().is_table() {
+    let DeValue::Table(table) = part.get_mut() else {
         places.wrong(&["notify"], "write one table [notify]");
         return None;
+    };
+    for key in Vec::from_iter(table.keys().map(|key| key.get_ref().to_string())) {
+        if !known.contains_key(&key) {
+            places.wrong(&["notify", &key], unknown(known.keys()));
+            table.remove(key.as_str());
+        }
     }
-    typed(places, &["notify"], part)
+    typed(places, &["notify"], part).map(notify::SetArgs::unchecked)
 }

@@ -50,7 +50,7 @@ after = "db"
 
 [client.backup]
 volumes = ["db:ro", "vm.1"]
-expires = "2999-01-31"
+expires = "2099-01-31"
 
 [notify]
 mail = ["ops@example.org"]
@@ -106,8 +106,8 @@ fn ordinary_spellings_mean_the_same() {
         ("/srv/fast", "/srv/fast/"),
         ("= 64", "= '64'"),
         ("\"2500ms\"", "'2.5s'"),
-        ("\"2999-01-31\"", "2999-01-31"),
-        ("\"2999-01-31\"", "2999-01-31T00:00:00Z"),
+        ("\"2099-01-31\"", "2099-01-31"),
+        ("\"2099-01-31\"", "2099-01-31T00:00:00Z"),
         ("[\"db:ro\", \"vm.1\"]", "'vm.1:rw,db:read-only'"),
     ] {
         assert!(EVERYTHING.contains(from), "{from}");
@@ -150,7 +150,7 @@ fn a_mistake_is_named_with_file_line_and_key_and_without_a_secret() {
             "line 5, key backup.a.check_every",
         ),
         ("[notify]\nsmtp_pasword = 's3cret'", "line 2, key notify.smtp_pasword"),
-        ("[notify]\nmail = 's3cret'", "line 2, key notify.mail: expected a sequence"),
+        ("[notify]\nmail = { a = 's3cret' }", "line 2, key notify.mail: expected a list"),
         ("[volume.a]\nsize = \u{201c}1G\u{201d}", "quotation mark"),
     ] {
         let why = mistakes(text);

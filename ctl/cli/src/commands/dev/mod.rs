@@ -58,7 +58,7 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value = "vol0", value_hint = ValueHint::Other)]
     volume: String,
     /// When a write is on stable storage. This applies only when `dev` creates the volume.
-    #[arg(long, value_parser = durability(), default_value = "flush")]
+    #[arg(long, value_parser = durability(), ignore_case = true, default_value = "flush")]
     durability: Durability,
     /// Create a cluster whose nodes use no TLS with each other. An existing cluster stays as it is.
     #[arg(long)]

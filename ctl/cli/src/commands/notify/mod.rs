@@ -7,6 +7,7 @@ mod test;
 
 use clap::Subcommand;
 
+pub(crate) use self::set::SetArgs;
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -17,7 +18,7 @@ use crate::run::Invocation;
     ("Show the settings", "blkrepl notify show"),
 ]))]
 pub(crate) enum NotifyCommand {
-    Set(Box<set::SetArgs>),
+    Set(Box<SetArgs>),
     Show(show::NotifyShowArgs),
     Off(off::NotifyOffArgs),
     Test(test::NotifyTestArgs),

@@ -11,8 +11,9 @@ use blkrepl_cluster::notify::{Secret, Settings};
 use blkrepl_host::args::path;
 use blkrepl_host::config::text::decode;
 use clap::Args;
-use clap::builder::TypedValueParser;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use toml::Value;
 
 use crate::help::examples;
 use crate::run::Invocation;
@@ -42,6 +43,7 @@ pub(crate) struct SetArgs {
     file: Option<PathBuf>,
     /// Recipients of mail, separated by commas.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    #[serde(deserialize_with = "mail_in_file")]
     mail: Vec<String>,
     /// The sender of mail [default: the first recipient].
     #[arg(long, value_name = "ADDRESS")]
@@ -63,7 +65,8 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     command: Option<String>,
     /// Least time between two messages, once ten were sent in quick succession [default: 60].
-    #[arg(long, value_name = "SECONDS", value_parser = seconds(0..=u32::MAX.into()).try_map(u32::try_from))]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_interval)]
+    #[serde(deserialize_with = "interval_in_file")]
     interval: Option<u32>,
 }
 
@@ -74,8 +77,20 @@ impl SetArgs {
     }
 
     fn settings(self) -> anyhow::Result<Settings> {
+        if let Some(file) = &self.file {
+            return read(file)
+                .and_then(|text| parse(&text))
+                .map_err(|why| anyhow!("{}: {why}", file.display()));
+        }
+        let settings = self.unchecked();
+        settings.validate()?;
+        Ok(settings)
+    }
+
+    /// The settings, which may still lack a secret.
+    pub(crate) fn unchecked(self) -> Settings {
         let Self {
-            file,
+            file: _,
             mail,
             from,
             smtp,
@@ -86,25 +101,27 @@ impl SetArgs {
             command,
             interval,
         } = self;
-        if let Some(file) = file {
-            return read(&file)
-                .and_then(|text| parse(&text))
-                .map_err(|why| anyhow!("{}: {why}", file.display()));
-        }
         let webhook = webhook.map(Secret);
-        let settings = Settings {
-            command,
-            webhook,
-            webhook_token,
-            mail,
-            from,
-            smtp,
-            smtp_user,
-            smtp_password,
-            interval,
-        };
-        settings.validate()?;
-        Ok(settings)
+        Settings { command, webhook, webhook_token, mail, from, smtp, smtp_user, smtp_password, interval }
+    }
+}
+
+fn parse_interval(text: &str) -> Result<u32, Refusal> {
+    seconds(0..=u32::MAX.into())(text)?.try_into().map_err(Refusal::invalid)
+}
+
+/// A file takes what the flag takes.
+fn interval_in_file<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    let value = Value::deserialize(from)?;
+    let text = value.as_str().map_or_else(|| value.to_string(), String::from);
+    parse_interval(&text).map(Some).map_err(D::Error::custom)
+}
+
+/// A file takes a list, or what the flag takes.
+fn mail_in_file<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    match Value::deserialize(from)? {
+        Value::String(text) => Ok(text.split(',').map(|address| address.trim().to_owned()).collect()),
+        list => list.try_into().map_err(|_| D::Error::custom("expected a list of addresses")),
     }
 }
 
@@ -144,6 +161,16 @@ mod tests {
     fn the_example_of_the_manual_is_valid() {
         let example = include_str!("../../../../../docs/how-to/notify.md").split("```").nth(1).unwrap();
         assert_eq!(parse(example.trim_start_matches("toml")).unwrap().channels().count(), 3);
+    }
+
+    #[test]
+    fn a_file_takes_what_the_flags_take() {
+        let as_flags = parse("[notify]\nmail = 'a@example.org, b@example.org'\ninterval = '5m'").unwrap();
+        assert_eq!(
+            as_flags,
+            parse("[notify]\nmail = ['a@example.org', 'b@example.org']\ninterval = 300").unwrap()
+        );
+        assert_eq!(as_flags.interval, Some(300));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub(crate) struct PlacementArgs {
     #[arg(long, value_delimiter = ',', value_parser = parse_listed)]
     replicas: Vec<String>,
     /// When a write is on stable storage [default: flush; in a restore, what the backup describes].
-    #[arg(long, value_parser = durability())]
+    #[arg(long, value_parser = durability(), ignore_case = true)]
     pub(crate) durability: Option<Durability>,
     /// Overwrite the data that the disk or files of this node already hold. Without this option, a node that finds data
     /// there refuses. May be repeated.

@@ -6,8 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::health::listed;
 use blkrepl_api::issued::Issued;
+use blkrepl_api::request::id_in;
 use blkrepl_api::request::{ClientAdd, ClientSet};
 use blkrepl_api::security::ClientFiles;
+use blkrepl_api::security::check_valid;
 use blkrepl_api::{Done, Refusal, RefusalKind, remote, word};
 use blkrepl_cluster::security::{Access, ClientRecord, ClientRole, Issuer, SecurityOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
@@ -20,18 +22,13 @@ use super::confirm::confirm;
 use super::{check_key_unused, failed, secured};
 use crate::operations::Operations;
 
-/// Longest life of a client's certificate that can be asked for, in seconds.
-const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
-
 pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<ClientFiles, Refusal> {
     let ClientAdd { client: name, volumes, valid_s, replace, role, public_key } = new;
     blkrepl_host::config::check_name(&name).map_err(Refusal::invalid)?;
     if name == "none" {
         return Err(Refusal::invalid("`--allow none` means no client; choose another name"));
     }
-    if valid_s.is_some_and(|seconds| !(1..=VALID_S_MAX).contains(&seconds)) {
-        return Err(Refusal::invalid("a certificate is valid for one second to 100 years"));
-    }
+    valid_s.map_or(Ok(()), check_valid)?;
     let state = secured(ops).await?;
     let security = state.security.as_ref().ok_or_else(|| Refusal::failed("the cluster is not formed yet"))?;
     let held = ops.trust.held().ok_or_else(|| Refusal::failed("this node lacks the authority"))?;
@@ -39,6 +36,11 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
     let authority = authority.ok_or_else(|| {
         Refusal::failed("this node lacks the new authority; repeat `blkrepl secure --rotate`")
     })?;
+    // The id of a volume that exists has stayed in the request only beside the volume's name.
+    let mut by_id = volumes.keys().filter_map(|text| state.volumes.get(&id_in(text)?));
+    if let Some(volume) = by_id.find(|volume| volumes.contains_key(&volume.name)) {
+        return Err(Refusal::invalid(format!("volume {} is named twice", volume.name)));
+    }
     let ids = volumes.iter().map(|(volume, access)| Ok((find_volume(&state, volume)?.id, *access)));
     let volumes: BTreeMap<_, _> = ids.collect::<Result<_, Refusal>>()?;
     role.map_or(Ok(()), |_| check_level(&state, Level::FLEET, "give a client a role"))?;

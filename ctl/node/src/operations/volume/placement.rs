@@ -91,14 +91,22 @@ impl Measured {
             nodes.insert(if at == 0 && demand.near == Some(node) { 0 } else { nodes.len() }, node);
         }
         let names = Vec::from_iter(nodes.into_iter().map(|node| state.node_label(node)));
-        if names.len() >= wanted.min_copies.map_or(copies, usize::from) {
+        let least = wanted.min_copies.map_or(copies, usize::from);
+        if names.len() >= least {
             return Ok(names);
         }
         let can = if names.is_empty() { "no node".into() } else { format!("only {}", names.join(" and ")) };
         let mut text = format!("{copies} copies need {copies} data nodes, and {can} can take one");
         text.extend(choice.unfit.iter().map(|why| format!("; {why}")));
-        let lacks_room = choice.unfit.iter().any(|why| why.kind == RefusalKind::NoRoom);
-        Err(if lacks_room { RefusalKind::NoRoom } else { RefusalKind::Failed }.with(text))
+        let count = |kind| choice.unfit.iter().filter(|why| why.kind == kind).count();
+        let kind = if count(RefusalKind::NoRoom) > 0 {
+            RefusalKind::NoRoom
+        } else if names.len() + count(RefusalKind::Unreachable) >= least {
+            RefusalKind::Unreachable
+        } else {
+            RefusalKind::Failed
+        };
+        Err(kind.with(text))
     }
 }
 

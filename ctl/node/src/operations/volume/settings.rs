@@ -36,7 +36,7 @@ pub(crate) async fn set(
     let change = ClusterOp::ChangeSettings { volume, expected_epoch: old.epoch, settings };
     let mut parts = Vec::from_iter((settings != old.settings).then_some(change));
     parts.extend(spec::parts(ops, volume, spec).await?);
-    ops.cluster.judge_together(parts.clone())?;
+    let foreseen = ops.cluster.foresee(parts.clone())?;
     if old.settings.checksums && !settings.checksums {
         check_no_bad_blocks(ops, old).await?;
     }
@@ -44,8 +44,14 @@ pub(crate) async fn set(
         clients::check_alone(&ops.cluster, old).await?;
     }
     if *dry_run {
-        let text = if parts.is_empty() { "has these settings already" } else { "would take these settings" };
-        return Ok(done(&ops.cluster, volume, format!("volume {name} {text}")));
+        let text = if parts.is_empty() {
+            format!("volume {name} has these settings already")
+        } else {
+            let new = foreseen.volumes.get(&volume).unwrap_or(old);
+            let told = Vec::from_iter(tell(spec, had, old, new).into_iter().map(|(_, text)| text));
+            format!("volume {name} would take these settings. The answer would be: {}", told.join("; "))
+        };
+        return Ok(done(&ops.cluster, volume, text));
     }
     if parts.is_empty() {
         ops.cluster.check_current().await?;

@@ -62,6 +62,9 @@ fn the_service_of_a_killed_command_starts_again_and_that_of_a_running_one_does_n
     b.planner = Planner::default();
     b.run(15);
     assert!(b.is_enabled() && matches!(b.end_of(1), Some(End::Failed(_))));
+    // The command was only cut off from its node.
+    b.c.must(ClusterOp::Job(JobOp::End(1, End::Done)));
+    assert_eq!(b.end_of(1), Some(&End::Done));
 }
 
 #[test]

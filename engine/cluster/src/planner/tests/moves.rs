@@ -604,6 +604,16 @@ fn a_rebalance_relieves_a_place_that_other_files_have_filled_although_the_shares
 }
 
 #[test]
+fn two_equal_commands_share_one_job() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    b.begin(Task::Rebalance { only_primaries: false });
+    b.begin(Task::Rebalance { only_primaries: false });
+    assert_eq!(b.c.state.jobs.all.len(), 1);
+    b.begin(Task::Rebalance { only_primaries: true });
+    assert_eq!(Vec::from_iter(b.c.state.jobs.running().map(|job| job.id)), [2]);
+}
+
+#[test]
 fn a_replica_that_an_operator_removes_during_a_move_does_not_come_back() {
     let mut b = Bench::new("aaaaa", [(8, vec![0, 1, 2])]);
     b.c.must(Purpose::Move(node(1)).command(&b.c.state, b.volume(), node(4), None));

@@ -3,6 +3,7 @@
 use super::*;
 use crate::Duty;
 use crate::pools::PoolLimits;
+use crate::state::findings::{FindingKey, FindingKind, HealthOp, OpenFinding, Subject};
 
 /// A volume of 40 MiB on the first two of these nodes. It is rebuilt after 5 s, and its second node has died.
 fn after_a_loss(zones: &str) -> Bench {
@@ -31,6 +32,27 @@ fn l1_a_replica_that_an_operator_adds_takes_the_place_of_the_lost_one() {
     b.c.must(ClusterOp::AddReplica { volume: V, expected_epoch: b.volume().epoch, node: node(3) });
     b.run(30);
     assert_eq!((b.members(), b.volume().replicas.len(), b.added), (vec![0, 3], 2, vec![]));
+}
+
+#[test]
+fn l3_a_replica_whose_file_was_deleted_is_moved_while_it_can_be_read() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    let key = FindingKey { kind: FindingKind::FileDeleted, subject: Subject::Replica(V, node(0)) };
+    let finding = OpenFinding { key, name: "v100".into(), text: "gone".into(), advice: String::new() };
+    b.c.must(ClusterOp::Health(HealthOp::Record { begun: vec![finding], ended: Vec::new() }));
+    b.run(30);
+    assert_eq!(b.members(), [0, 1]);
+    b.restore_after(3600);
+    b.run(30);
+    assert_eq!((b.members(), b.added.len()), (vec![1, 2], 1));
+}
+
+#[test]
+fn l3_a_drained_node_is_expected_back_and_the_volume_says_so() {
+    let mut b = after_a_loss("aaa");
+    b.c.must(ClusterOp::SetDuty { node: node(1), duty: Some(Duty::Drained) });
+    b.run(30);
+    assert!(b.added.is_empty() && b.waits[&V].text.contains("node undrain"), "{:?}", b.waits);
 }
 
 #[test]

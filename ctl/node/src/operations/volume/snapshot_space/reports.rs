@@ -105,6 +105,9 @@ impl<'a> Reports<'a> {
             let is_member = self.record.member(*node).is_some();
             let why = match report {
                 Err(why) if is_member => {
+                    if kind == RefusalKind::Failed {
+                        kind = RefusalKind::Unreachable;
+                    }
                     reasons.push(format!(
                         "{why}, and it is in sync: wait until it answers, or is taken out of the in-sync set"
                     ));
