@@ -65,6 +65,15 @@ impl Admin {
         self.outdated.get_or_init(|| self.ask(&request::CatchUp {}).ok()?.outdated).as_deref()
     }
 
+    /// Marks a refusal as doubtful, if [`Self::catch_up`] has found the node's view out of date.
+    #[must_use]
+    pub fn doubted(&self, why: Refusal) -> Refusal {
+        match self.outdated.get() {
+            Some(Some(outdated)) => why.when_cut_off(outdated),
+            _ => why,
+        }
+    }
+
     /// [Catches up](Self::catch_up) for a command that computes a change from the status.
     pub fn catch_up_or_fail(&self) -> Result<(), Refusal> {
         self.catch_up().map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))

@@ -18,6 +18,7 @@ mod tests {
             let cycle = Cycle::parse_or_off(word).map(Cycle::seconds);
             let values = [parse_rate(word), parse_snapshot_space(word), parse_restore_after(word), cycle];
             assert_eq!(values, [Ok(0), Ok(0), Ok(0), Ok(0)], "{word}");
+            assert_eq!(crate::storage::parse_overbook(word), Ok(0), "{word}");
             assert!(Cycle::parse(word).unwrap_err().text.contains("cannot be turned off"));
         }
     }

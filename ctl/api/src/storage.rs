@@ -3,6 +3,7 @@
 use blkrepl_cluster::pools::{Backing, PoolLimits};
 use serde::{Deserialize, Serialize};
 
+use crate::keywords::is_off;
 use crate::refusal::Refusal;
 use crate::size::bytes;
 
@@ -161,7 +162,11 @@ pub fn parse_percent(text: &str) -> Result<u32, Refusal> {
 /// # Errors
 /// The text is neither.
 pub fn parse_overbook(text: &str) -> Result<u32, Refusal> {
-    if text.trim().eq_ignore_ascii_case("none") { Ok(0) } else { parse_percent(text) }
+    if is_off(text) {
+        Ok(0)
+    } else {
+        parse_percent(text).map_err(|why| why.reworded(|text| format!("{text}, or none")))
+    }
 }
 
 /// The limits of a pool in words.

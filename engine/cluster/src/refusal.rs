@@ -77,6 +77,18 @@ impl Refusal {
         }
     }
 
+    /// The refusal of a node that is cut off for this `reason`. Such a node cannot know that a thing does not exist,
+    /// and a script would take the thing for deleted.
+    #[must_use]
+    pub fn when_cut_off(self, reason: &str) -> Self {
+        match self.kind {
+            RefusalKind::NotFound => {
+                RefusalKind::NoQuorum.with(format!("{self}. But this node may be out of date: {reason}"))
+            }
+            _ => self,
+        }
+    }
+
     /// A refusal of the kind [`RefusalKind::Failed`], with the text of `error`.
     pub fn failed(error: impl std::fmt::Display) -> Self {
         RefusalKind::Failed.with(error.to_string())

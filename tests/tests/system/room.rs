@@ -294,6 +294,37 @@ fn a_disk_that_dies_or_hangs_under_an_idle_volume_is_noticed() {
 }
 
 #[test]
+fn an_idle_replica_whose_file_is_cut_short_or_deleted_is_replaced() {
+    with_fleet("room_cut_short", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        fleet.wait_part("n1")?;
+        for node in ["n2", "n3"] {
+            fleet.join(node, "n1", &[])?;
+        }
+        for volume in ["cut", "gone"] {
+            must(fleet, &format!("volume create {volume} --size 1MiB --replicas n1,n2 --restore-after 5s"))?;
+            wait_for("the copies", SYNC_LIMIT, || fleet.status("n1")?.volume(volume)?.all_in_sync())?;
+        }
+        let file = |node: &str, volume: &str| fleet.home(node).join(format!("{volume}.data"));
+        fs::File::options().write(true).open(file("n2", "cut"))?.set_len(4096)?;
+        for node in ["n1", "n2"] {
+            fs::remove_file(file(node, "gone"))?;
+        }
+        wait_for("the repairs", SYNC_LIMIT, || {
+            let status = fleet.status("n1")?;
+            for volume in ["cut", "gone"] {
+                status.volume(volume)?.all_in_sync()?;
+                let whole = ["n1", "n2", "n3"]
+                    .map(|node| fs::metadata(file(node, volume)).is_ok_and(|it| it.len() == MIB));
+                ensure!(whole[2] && whole[0] != whole[1], "{volume}: {whole:?}");
+            }
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn a_voter_whose_own_disk_hangs_in_a_quiet_cluster_counts_as_down() {
     if let Some(reason) = mount::unavailable() {
         return skipped("room_own_disk", &reason);

@@ -15,7 +15,9 @@ pub fn by_id(id: impl std::fmt::Display) -> String {
 /// The id, if `text` names a volume by it.
 #[must_use]
 pub fn id_in(text: &str) -> Option<VolumeId> {
-    text.strip_prefix(PREFIX)?.parse().ok()
+    let digits = text.strip_prefix(PREFIX)?;
+    // An id that was cut off names no volume.
+    if digits.chars().filter(char::is_ascii_hexdigit).count() == 32 { digits.parse().ok() } else { None }
 }
 
 /// The type of a field `volume` or `volumes`.

@@ -72,7 +72,7 @@ impl Invocation {
             && self.json
         {
             // Ignore a failed write: the reason is also printed to standard error below.
-            let _unread = self.print(&Reply::from(refusal), String::new);
+            let _unread = self.print(&Reply::from(self.doubted(refusal)), String::new);
         }
         console::err(format_args!("blkrepl: {text}"));
         ExitCode::from(EXIT_FAILED)

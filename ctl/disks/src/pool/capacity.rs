@@ -23,6 +23,9 @@ pub struct Capacity {
     pub storage: Vec<StorageView>,
     /// Where the replicas lie.
     pub places: Vec<(VolumeId, PlaceView)>,
+    /// The running replicas whose files are shorter than their volumes. Only their own node needs this.
+    #[serde(skip)]
+    pub cut_short: Vec<VolumeId>,
 }
 
 /// A replica, or the snapshot space of a replica, that is to be measured.
@@ -53,8 +56,13 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
     let mut taken = BTreeMap::new();
     let mut promised = BTreeMap::new();
     let mut dirs = vec![home];
-    for Occupant { size, path, .. } in replicas {
+    let mut cut_short = Vec::new();
+    for Occupant { volume, size, path, is_store, is_open, .. } in replicas {
         let found = fs::metadata(path).ok();
+        if *is_open && !is_store && found.as_ref().is_some_and(|found| found.is_file() && found.len() < *size)
+        {
+            cut_short.push(*volume);
+        }
         if found.as_ref().is_some_and(|found| found.file_type().is_block_device()) {
             taken.insert(path.as_os_str(), *size);
         } else if let Some(dir) = path.parent()
@@ -111,7 +119,7 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
             is_missed && fs::symlink_metadata(path).is_err_and(|why| why.kind() == ErrorKind::NotFound);
         (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes, deleted })
     };
-    Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
+    Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect(), cut_short }
 }
 
 /// A measured pool, without its room if it takes no write.

@@ -1,6 +1,6 @@
 //! Looks up what a request names in the cluster state, with refusals that say what exists instead.
 
-use blkrepl_api::request::id_in;
+use blkrepl_api::request::{by_id, id_in};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
@@ -28,6 +28,9 @@ pub fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume
     }
     if let Some(id) = id_in(name) {
         return Err(Refusal::unknown_volume_id(id));
+    }
+    if name.starts_with(&by_id("")) {
+        return Err(Refusal::invalid(format!("'{name}' is no id; an id has 32 hexadecimal digits")));
     }
     if let Some(renamed) = renamed_from(state, name).next() {
         return Err(RefusalKind::NotFound.with(format!("volume {name} is named {} now", renamed.name)));

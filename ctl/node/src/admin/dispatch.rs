@@ -87,23 +87,18 @@ impl AdminApi for Dispatcher {
         Box::pin(async move {
             let is_about_cluster = request.answered_by() == AnsweredBy::FullNode;
             match dispatch(&dispatcher, request).await {
-                Reply::Error(RefusalBody::Full(why)) if is_about_cluster => {
-                    doubted(&dispatcher.cluster, why).await.into()
+                Reply::Error(RefusalBody::Full(why))
+                    if is_about_cluster && why.kind == RefusalKind::NotFound =>
+                {
+                    match dispatcher.cluster.check_current().await {
+                        Ok(()) => why.into(),
+                        Err(cut_off) => why.when_cut_off(&cut_off.text).into(),
+                    }
                 }
                 reply => reply,
             }
         })
     }
-}
-
-/// A node that is cut off cannot know that a thing does not exist, and a script would take it for deleted.
-async fn doubted(cluster: &Cluster, why: Refusal) -> Refusal {
-    if why.kind == RefusalKind::NotFound
-        && let Err(cut_off) = cluster.check_current().await
-    {
-        return cut_off.reworded(|text| format!("{why}. But this node may be out of date: {text}"));
-    }
-    why
 }
 
 async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<(), Refusal> {

@@ -92,6 +92,19 @@ impl JobRunner {
         }
     }
 
+    /// For a dry run: fails if another job would keep this one from beginning.
+    pub(super) fn try_begin(&self, command: &str, task: Task) -> Result<(), Refusal> {
+        if self.cluster.state().level < Level::JOBS {
+            return Ok(());
+        }
+        // An emptied node is closed before its job begins.
+        let close = match task {
+            Task::EmptyNode { node, .. } => Some(ClusterOp::Job(JobOp::Close(node))),
+            _ => None,
+        };
+        self.cluster.judge_together(close.into_iter().chain([begin_job(task, command.into())]).collect())
+    }
+
     /// Begins the job of a command.
     pub(super) async fn begin(self: &Arc<Self>, command: &str, task: Task) -> Result<Stage, Refusal> {
         if self.cluster.state().level < Level::JOBS {
@@ -104,7 +117,10 @@ impl JobRunner {
             job.ok_or_else(|| RefusalKind::Overtaken.with("its job has ended already; repeat the command"))?;
         // At once, so that Ctrl-C can cancel it.
         self.commands.put(command, Attendance::Watches(job.id));
-        let text = format!("job {} has begun; it goes on if this command is lost", job.id);
+        let text = format!(
+            "job {0} has begun; it goes on without this command, until `blkrepl job cancel {0}`",
+            job.id
+        );
         Ok(Stage::Going(Done { job: Some(JobProgress::of(job)), ..Done::of_cluster(text).going() }))
     }
 

@@ -93,6 +93,7 @@ async fn carry_out(
     let outlook = outlook?;
     outlook.obstacle.clone().map_or(Ok(()), Err)?;
     if is_dry {
+        runner.try_begin(command, task)?;
         return Ok(with_warnings(would(&state, &outlook), &outlook));
     }
     if let Task::EmptyNode { node, .. } = task {

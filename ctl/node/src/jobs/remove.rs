@@ -46,6 +46,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
     check_equal(runner, &state, &removal).await?;
     let services = if lost { Vec::new() } else { foresee_services(&state, node)? };
     if dry_run {
+        runner.try_begin(&command, Task::Remove(removal.clone()))?;
         let all = volumes_on(&state, node);
         let mut kept = all.clone();
         kept.retain(|it| {
@@ -140,6 +141,7 @@ pub(crate) async fn replace(runner: &Arc<JobRunner>, request: &NodeReplace) -> R
     }
     removal.heir = Some(heir);
     let mut done = if dry_run {
+        runner.try_begin(&command, Task::Remove(removal))?;
         let names = Vec::from_iter(volumes_on(&state, node).into_iter().map(|volume| &volume.name));
         let copies = if names.is_empty() {
             String::new()

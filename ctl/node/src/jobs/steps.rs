@@ -126,7 +126,10 @@ impl Steps {
         let state = &self.state;
         let Addition { node, purpose, as_file, .. } = *new;
         self.check_served(record, purpose.replaces())?;
-        if let Purpose::Move(from) = purpose {
+        // A copy can only help a replica whose file is gone, even if the other files are gone too.
+        if let Purpose::Move(from) = purpose
+            && !state.has_lost_file(record.id, from)
+        {
             self.check_sound(record, from).await?;
         }
         let on = state.node_label(node);

@@ -49,7 +49,7 @@ impl Volumes {
     /// The last measurement.
     pub fn capacity(&self) -> Capacity {
         let places = lock(&self.gauge.last).places.clone();
-        Capacity { storage: self.storage(), places }
+        Capacity { storage: self.storage(), places, ..Capacity::default() }
     }
 
     /// The pools and file systems in the last measurement. A pool whose probe has failed has no room.
@@ -105,6 +105,10 @@ impl Volumes {
             *lock(&this.gauge.last) = measured;
         });
         let _last_result_stays_after_a_panic = measuring.await;
+        // An idle replica reads nothing, and so would stay in sync without its data.
+        for id in std::mem::take(&mut lock(&self.gauge.last).cut_short) {
+            task::spawn(Arc::clone(self).try_files(id, || false));
+        }
         self.probe().await;
         self.capacity()
     }

@@ -10,7 +10,9 @@ use super::facts::{Facts, Rooms};
 use super::layout::{Homeless, Layout, Move, has_own_disk, may_share_zone};
 use super::ledger::Ledger;
 use super::memory::{Memory, Subject};
+use super::place::reasons;
 use super::primaries::even_primaries;
+use super::repair::Inspector;
 use crate::listing::listed;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::jobs::Task;
@@ -120,6 +122,14 @@ impl Outlook {
             if !unusable.is_empty() {
                 self.warnings.push(format!("some places get no replica from a pool{}", reasons(&unusable)));
             }
+            let inspector = Inspector::new(state);
+            let crowded = names(state.volumes.values().filter(|it| inspector.crowded(it).next().is_some()));
+            if !crowded.is_empty() {
+                self.warnings.push(format!(
+                    "the cluster moves replicas of {crowded} to other zones by itself, so this plan may change; repeat \
+                     the command when that is done"
+                ));
+            }
             layout.even_out();
             for [(fullest, high), (emptiest, low)] in layout.uneven() {
                 let what = fullest
@@ -174,15 +184,4 @@ fn no_place(state: &ClusterState, homeless: &[Homeless]) -> Option<Refusal> {
          not drained and has no replica of the volume. Add one, or {other}{}",
         reasons(&first.unfit)
     )))
-}
-
-/// Why nodes cannot take a replica, to be appended to a sentence. Those that lack room come first.
-pub(super) fn reasons(unfit: &[Refusal]) -> String {
-    /// The most reasons that are told.
-    const TOLD_MAX: usize = 4;
-    let mut unfit = Vec::from_iter(unfit);
-    unfit.sort_by_key(|why| why.kind != RefusalKind::NoRoom);
-    let more = unfit.split_off(unfit.len().min(TOLD_MAX)).len();
-    let told = unfit.iter().map(|why| format!("; {why}"));
-    told.chain((more > 0).then(|| format!("; nor can {more} more nodes"))).collect()
 }

@@ -6,8 +6,7 @@ use blkrepl_core::types::NodeId;
 
 use super::facts::{Facts, Rooms};
 use super::ledger::{Ledger, Origin, Size, Unfit, inheritance};
-use super::outlook::reasons;
-use super::place::{Demand, place};
+use super::place::{Demand, place, reasons};
 use super::repair::pool_for;
 use super::step::Purpose;
 use crate::listing::listed;

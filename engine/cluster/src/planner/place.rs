@@ -7,7 +7,7 @@ use blkrepl_core::types::NodeId;
 
 use super::facts::Place;
 use super::ledger::{Account, Ledger, Origin, Size};
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, RefusalKind};
 use crate::state::NodeKind;
 
 /// Two places have equal room if they differ by less than this part of their size.
@@ -244,4 +244,15 @@ fn candidate<'a>(
 /// True if `node` replaces one of the nodes in `staying`. A replica there would make the volume lose a copy.
 fn inherits(ledger: &Ledger<'_>, staying: &[NodeId], node: NodeId) -> bool {
     ledger.heirs.iter().any(|(old, heir)| *heir == node && staying.contains(old))
+}
+
+/// Why nodes cannot take a replica, to be appended to a sentence. Those that lack room come first.
+pub(super) fn reasons(unfit: &[Refusal]) -> String {
+    /// The most reasons that are told.
+    const TOLD_MAX: usize = 4;
+    let mut unfit = Vec::from_iter(unfit);
+    unfit.sort_by_key(|why| why.kind != RefusalKind::NoRoom);
+    let more = unfit.split_off(unfit.len().min(TOLD_MAX)).len();
+    let told = unfit.iter().map(|why| format!("; {why}"));
+    told.chain((more > 0).then(|| format!("; nor can {more} more nodes"))).collect()
 }

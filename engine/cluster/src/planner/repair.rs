@@ -13,13 +13,11 @@ use super::facts::Condition;
 use super::layout::{has_own_disk, may_share_zone};
 use super::ledger::Size;
 use super::memory::{Obstacle, Subject};
-use super::outlook::reasons;
-use super::place::{Demand, PoolChoice, place};
+use super::place::{Demand, PoolChoice, place, reasons};
 use super::round::{Round, Stand};
 use super::step::{Addition, Purpose, Step, Wait};
 use crate::level::Level;
 use crate::refusal::Refusal;
-use crate::state::findings::{self, FindingKey, FindingKind};
 use crate::state::jobs::{Removal, Task};
 use crate::state::wish::Replacement;
 use crate::state::{ClusterState, NodeKind, VolumeRecord};
@@ -74,7 +72,7 @@ impl<'a> Inspector<'a> {
     }
 
     /// The secondaries whose nodes the cluster has chosen, and that another zone would protect better.
-    fn crowded<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
+    pub(super) fn crowded<'v>(&'v self, volume: &'v VolumeRecord) -> impl Iterator<Item = NodeId> + 'v {
         let state = self.state;
         volume.nodes().filter(move |&node| {
             if self.zones.is_empty() || volume.wish.as_ref().is_none_or(|wish| wish.nodes.contains(&node)) {
@@ -98,13 +96,7 @@ impl<'a> Inspector<'a> {
 /// The replicas in sync whose files were deleted, of the volumes whose copies the cluster restores. Such a replica ends
 /// when its node stops, so it is moved while it can still be read.
 fn doomed(state: &ClusterState) -> impl Iterator<Item = (VolumeId, NodeId)> {
-    let deleted = state.findings.open.iter().filter_map(|finding| match finding.key {
-        FindingKey { kind: FindingKind::FileDeleted, subject: findings::Subject::Replica(id, node) } => {
-            Some((id, node))
-        }
-        _ => None,
-    });
-    deleted.filter(|(id, node)| {
+    state.lost_files().filter(|(id, node)| {
         state.pools.rebuilds.contains_key(id)
             && state.volumes.get(id).is_some_and(|it| it.member(*node).is_some())
     })

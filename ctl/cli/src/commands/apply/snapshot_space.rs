@@ -1,15 +1,18 @@
 //! Plans the steps for the keys `snapshot_space` and `snapshot_limit` of a volume.
 
+use std::collections::BTreeSet;
+
+use blkrepl_api::Request;
 use blkrepl_api::intent::limit_to_tell;
 use blkrepl_api::request::{SnapshotLimit, SnapshotSpace};
-use blkrepl_api::size::exact_size;
+use blkrepl_api::size::{bytes, exact_size};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_snapshots::STORE_SIZE_MIN;
 
 use super::draft::Draft;
 use super::step::Step;
-use crate::commands::cluster_file::Volume;
+use crate::commands::cluster_file::{Setup, Volume};
 
 /// A file that names neither key leaves both as they are, because the first snapshot reserves space without a word in
 /// the file.
@@ -37,11 +40,12 @@ pub(super) fn plan(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume
     };
     // A limit below the space means the same as one that equals it.
     let limit = new.snapshot_limit.map_or(follows, |limit| if limit > 0 { limit.max(size) } else { 0 });
+    if new.snapshot_limit.is_some_and(|limit| (1..STORE_SIZE_MIN).contains(&limit)) {
+        draft.places.wrong(&path, too_small());
+    }
     if limit != follows {
         if !can_grow {
             draft.places.wrong(&path, "snapshot space grows only once all nodes run this release");
-        } else if (1..STORE_SIZE_MIN).contains(&limit) {
-            draft.places.wrong(&path, too_small());
         }
         let request = SnapshotLimit { volume: name.into(), size: limit, dry_run: false };
         draft.step(Step::OnVolume(name.into(), request.into()));
@@ -73,9 +77,28 @@ fn resize(draft: &mut Draft<'_>, name: &str, had: u64, size: u64) {
         draft.places.wrong(&path, too_small());
     } else if size > VOLUME_SIZE_MAX {
         draft.places.wrong(&path, format!("write \"{}\" or less", exact_size(VOLUME_SIZE_MAX)));
-    } else if draft.plan.steps.is_empty() {
-        // Any earlier step may make the room.
-        draft.plan.trials.push(request(true));
+    } else if draft.target.pools == draft.present.setup.pools {
+        check_room(draft, name, size, request(true));
     }
     draft.step(Step::OnVolume(name.into(), request(false)));
+}
+
+/// Has the nodes try the space of a volume that stays where it is. Of any other volume, only this much is known
+/// beforehand: its space must not exceed the largest storage.
+fn check_room(draft: &mut Draft<'_>, name: &str, size: u64, trial: Request) {
+    let nodes_of =
+        |setup: &Setup| setup.volumes.get(name).map(|volume| BTreeSet::from_iter(volume.replicas.clone()));
+    let nodes = nodes_of(&draft.present.setup);
+    if nodes.is_some() && nodes == nodes_of(&draft.target) {
+        return draft.plan.trials.push(trial);
+    }
+    let rooms = draft.present.status.nodes.iter().flat_map(|node| &node.storage).filter_map(|it| it.room);
+    let has_own_disks = draft.wanted.volumes.get(name).is_some_and(|volume| !volume.storage.is_empty());
+    if let Some(largest) = rooms.map(|room| room.size_bytes).max()
+        && size > largest
+        && !has_own_disks
+    {
+        let why = format!("no node has storage of more than {}", bytes(largest));
+        draft.places.wrong(&["volume", name, "snapshot_space"], why);
+    }
 }

@@ -142,7 +142,8 @@ async fn add_on(
     let volume = view.volumes.iter().find(|v| v.name == *name);
     if let Some(note) = volume.and_then(|v| v.note.as_ref()) {
         let text = format!("volume {name} cannot be copied to {on_name} while no node serves it: {note}");
-        return Err(Refusal::failed(text));
+        let is_demoted = volume.is_some_and(|volume| volume.demoted);
+        return Err(if is_demoted { RefusalKind::Failed } else { RefusalKind::NotInSync }.with(text));
     }
     let replica = volume.and_then(|v| v.replicas.iter().find(|r| r.node == on_name));
     if let Some(failure) = replica.and_then(|r| r.failure.as_ref()) {

@@ -189,6 +189,10 @@ impl Case {
         let name = &volume.name;
         let status = self.own(volume, node).and_then(|own| own.status.as_ref());
         match promote {
+            _ if self.scene.state.has_lost_file(volume.id, node) => {
+                reason +=
+                    "; BUT ITS FILE WAS DELETED, so this copy ends when the node stops; see `blkrepl health`";
+            }
             PromoteWord::Works if self.copies_differ(volume) => {
                 reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
             }

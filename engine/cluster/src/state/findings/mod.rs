@@ -27,6 +27,24 @@ pub struct Findings {
     pub accepted: Shared<BTreeSet<FindingKey>>,
 }
 
+impl ClusterState {
+    /// The replicas that run on a deleted file, as far as health has recorded that.
+    pub(crate) fn lost_files(&self) -> impl Iterator<Item = (VolumeId, NodeId)> {
+        self.findings.open.iter().filter_map(|finding| match finding.key {
+            FindingKey { kind: FindingKind::FileDeleted, subject: Subject::Replica(id, node) } => {
+                Some((id, node))
+            }
+            _ => None,
+        })
+    }
+
+    /// True if a replica runs on a deleted file, and so ends when its node stops.
+    #[must_use]
+    pub fn has_lost_file(&self, volume: VolumeId, node: NodeId) -> bool {
+        self.lost_files().any(|lost| lost == (volume, node))
+    }
+}
+
 /// What a finding is about. Volumes are named by id, so that a rename neither ends nor begins a finding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
