@@ -7,10 +7,20 @@ pub fn is_off(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::plans::Cycle;
+    use serde_json::json;
+
+    use crate::plans::{Cycle, PlanSettings, parse_keep};
     use crate::request::parse_snapshot_space;
     use crate::settings::parse_restore_after;
     use crate::size::parse_rate;
+
+    #[test]
+    fn a_request_takes_all_for_the_backups_to_keep() {
+        let keep =
+            |value| serde_json::from_value::<PlanSettings>(json!({"keep": value})).map(|it| it.keep).ok();
+        assert_eq!([json!("All"), json!(null), json!("some")].map(keep), [Some(None), Some(None), None]);
+        assert_eq!(keep(json!("7x1d")), parse_keep("7x1d").ok());
+    }
 
     #[test]
     fn whatever_can_be_off_takes_the_same_words() {

@@ -189,7 +189,7 @@ impl PlanSpec {
 /// # Errors
 /// The text is neither.
 pub fn parse_keep(text: &str) -> Result<Option<Retention>, Refusal> {
-    Ok((!text.trim().eq_ignore_ascii_case("all")).then(|| text.parse::<Retention>()).transpose()?)
+    Ok(Retention::parse_or_all(text)?)
 }
 
 /// The least time between two backups that needs no unit, in seconds. A smaller number may be meant as hours or days.

@@ -104,6 +104,14 @@ pub struct Retention {
 }
 
 impl Retention {
+    /// Reads rules, or `all`, which keeps everything.
+    ///
+    /// # Errors
+    /// The text is neither.
+    pub fn parse_or_all(text: &str) -> Result<Option<Self>, <Self as FromStr>::Err> {
+        if text.trim().eq_ignore_ascii_case("all") { Ok(None) } else { text.parse().map(Some) }
+    }
+
     /// For each of `times`, in any order, whether its point is kept. Times are seconds since 1970.
     ///
     /// The newest point is always kept; of equal times, the later in the list is the newer. Points after `now` come

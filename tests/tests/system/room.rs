@@ -302,9 +302,14 @@ fn an_idle_replica_whose_file_is_cut_short_or_deleted_is_replaced() {
         for node in ["n2", "n3"] {
             fleet.join(node, "n1", &[])?;
         }
-        for volume in ["cut", "gone"] {
+        let volumes = ["cut", "gone", "meta", "store"];
+        for volume in volumes {
             must(fleet, &format!("volume create {volume} --size 1MiB --replicas n1,n2 --restore-after 5s"))?;
             wait_for("the copies", SYNC_LIMIT, || fleet.status("n1")?.volume(volume)?.all_in_sync())?;
+        }
+        must(fleet, "snapshot create store@a")?;
+        for name in ["meta.meta", "store.store"] {
+            fs::remove_file(fleet.home("n2").join(name))?;
         }
         let file = |node: &str, volume: &str| fleet.home(node).join(format!("{volume}.data"));
         fs::File::options().write(true).open(file("n2", "cut"))?.set_len(4096)?;
@@ -313,11 +318,14 @@ fn an_idle_replica_whose_file_is_cut_short_or_deleted_is_replaced() {
         }
         wait_for("the repairs", SYNC_LIMIT, || {
             let status = fleet.status("n1")?;
-            for volume in ["cut", "gone"] {
+            for volume in volumes {
                 status.volume(volume)?.all_in_sync()?;
-                let whole = ["n1", "n2", "n3"]
-                    .map(|node| fs::metadata(file(node, volume)).is_ok_and(|it| it.len() == MIB));
-                ensure!(whole[2] && whole[0] != whole[1], "{volume}: {whole:?}");
+                let nodes = ["n1", "n2", "n3"]
+                    .map(|node| status.volume(volume).is_ok_and(|it| it.replica(node).is_ok()));
+                ensure!(nodes[2] && nodes[0] != nodes[1], "{volume}: {nodes:?}");
+                for (node, _) in ["n1", "n2", "n3"].into_iter().zip(nodes).filter(|(_, has)| *has) {
+                    ensure!(fs::metadata(file(node, volume))?.len() == MIB, "{volume} on {node}");
+                }
             }
             Ok(())
         })

@@ -317,9 +317,8 @@ impl Judge<'_> {
         for replica in &volume.replicas {
             if replica.place.as_ref().is_some_and(|place| place.deleted) {
                 let node = &replica.node;
-                let text = format!(
-                    "the file of volume {name} on {node} is gone, so that copy ends when {node} stops"
-                );
+                let text =
+                    format!("a file of volume {name} on {node} is gone, so that copy ends when {node} stops");
                 let advice = format!(
                     "stop no node, and back up now: `blkrepl backup {name} --to DIR`. If the file was moved, move it \
                      back; otherwise see \"A replica's file was deleted\" in docs/how-to/troubleshooting.md"

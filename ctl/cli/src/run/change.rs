@@ -1,7 +1,7 @@
 //! Requests that change the cluster. The node does a long change in steps, and the command asks for each of them.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
@@ -13,6 +13,10 @@ use blkrepl_host::signals::{self, CtrlC};
 
 use super::bar::Bar;
 use super::invocation::Invocation;
+
+/// How long a command that works without a job and without its terminal waits for the asked node to come back.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Invocation {
     /// Requests a change, and prints its result. For a change in several steps, repeats the request until all are done,
@@ -87,13 +91,15 @@ impl Invocation {
         self.catch_up();
         // An equal command watches the job that runs already. A node of an earlier release has no jobs.
         let earlier = self.ask(&request::Jobs {}).unwrap_or_default().last().map(|job| job.progress.id);
-        if self.partial_status(&[]).is_ok_and(|status| status.feature_level < Level::JOBS.into()) {
+        let works_itself =
+            self.partial_status(&[]).is_ok_and(|status| status.feature_level < Level::JOBS.into());
+        if works_itself {
             // No job can take the work over.
             signals::outlive_terminal()?;
         }
         let ctrl_c = CtrlC::catch()?;
         let mut bar = Bar::default();
-        let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {
+        let mut tell = |step: &Done| {
             if !ctrl_c.has_come() {
                 // The next request would end the job at an obstacle, of which no operator could read.
                 if let Some(job) = step.job
@@ -115,7 +121,22 @@ impl Invocation {
                 None => {}
             }
             ctrl_c.end_process();
-        });
+        };
+        let mut failed = None;
+        let result = loop {
+            let result = self.ask_until_done(&request.clone().into(), ANSWER_TIMEOUT, None, &mut |step| {
+                failed = None;
+                tell(step);
+            });
+            // Nobody would learn that the work has stopped, as when an upgrade restarts the asked node.
+            let is_alone = works_itself && console::is_unread() && !ctrl_c.has_come();
+            let may_pass = result.as_ref().is_err_and(Refusal::is_temporary);
+            if !(is_alone && may_pass) || failed.get_or_insert_with(Instant::now).elapsed() > RESTART_TIMEOUT
+            {
+                break result;
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        };
         drop(bar);
         let done = result?;
         self.print(&done, || render::done(&done))

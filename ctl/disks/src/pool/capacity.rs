@@ -39,8 +39,8 @@ pub struct Occupant {
     pub path: PathBuf,
     /// Its pool.
     pub pool: Option<String>,
-    /// True for snapshot space.
-    pub is_store: bool,
+    /// The metadata file of a replica; `None` for snapshot space.
+    pub meta: Option<PathBuf>,
     /// The replica runs and is in sync, so its file has to exist.
     pub is_open: bool,
 }
@@ -57,9 +57,11 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
     let mut promised = BTreeMap::new();
     let mut dirs = vec![home];
     let mut cut_short = Vec::new();
-    for Occupant { volume, size, path, is_store, is_open, .. } in replicas {
+    for Occupant { volume, size, path, meta, is_open, .. } in replicas {
         let found = fs::metadata(path).ok();
-        if *is_open && !is_store && found.as_ref().is_some_and(|found| found.is_file() && found.len() < *size)
+        if *is_open
+            && meta.is_some()
+            && found.as_ref().is_some_and(|found| found.is_file() && found.len() < *size)
         {
             cut_short.push(*volume);
         }
@@ -109,17 +111,25 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         }
     }
     let stores: BTreeMap<_, _> =
-        replicas.iter().filter(|one| one.is_store).map(|one| (one.volume, one)).collect();
-    let place = |Occupant { volume, path, pool, is_open, .. }: &Occupant| {
+        replicas.iter().filter(|one| one.meta.is_none()).map(|one| (one.volume, one)).collect();
+    let place = |Occupant { volume, path, pool, meta, is_open, .. }: &Occupant| {
         let more =
             stores.get(volume).and_then(|store| taken.get(store.path.as_os_str())).copied().unwrap_or(0);
         let taken_bytes = taken.get(path.as_os_str()).map(|own| own.saturating_add(more));
-        let is_missed = *is_open && taken_bytes.is_none() && !blkrepl_storage::names_device(path);
-        let deleted =
-            is_missed && fs::symlink_metadata(path).is_err_and(|why| why.kind() == ErrorKind::NotFound);
+        let is_gone = |path: &PathBuf| {
+            !taken.contains_key(path.as_os_str())
+                && !blkrepl_storage::names_device(path)
+                && fs::symlink_metadata(path).is_err_and(|why| why.kind() == ErrorKind::NotFound)
+        };
+        let store = stores.get(volume).map(|store| &store.path);
+        let deleted = *is_open && [path].into_iter().chain(meta).chain(store).any(is_gone);
         (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes, deleted })
     };
-    Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect(), cut_short }
+    Capacity {
+        storage,
+        places: replicas.iter().filter(|one| one.meta.is_some()).map(place).collect(),
+        cut_short,
+    }
 }
 
 /// A measured pool, without its room if it takes no write.

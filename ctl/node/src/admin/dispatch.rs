@@ -68,14 +68,17 @@ impl AdminApi for Dispatcher {
     fn name_volumes(&self, mut request: Request) -> NamingFuture {
         let dispatcher = self.clone();
         Box::pin(async move {
+            let state = dispatcher.cluster.state();
             let mut has_ids = false;
-            request.replace_ids(|_| {
+            let mut has_unknown = false;
+            request.replace_ids(|id| {
                 has_ids = true;
+                has_unknown |= !state.volumes.contains_key(&id);
                 None
             });
             // This node may not know of the volume yet. If it cannot catch up, `dispatch` says so.
-            if has_ids {
-                let _is_checked_again = check_answerable(&dispatcher, &request).await;
+            if has_ids && check_answerable(&dispatcher, &request).await.is_ok() && has_unknown {
+                let _is_checked_again = dispatcher.cluster.catch_up().await;
             }
             let meant = Meant::by(&mut request, &dispatcher.cluster.state());
             (request, meant)
@@ -84,20 +87,29 @@ impl AdminApi for Dispatcher {
 
     fn handle(&self, request: Request) -> ReplyFuture {
         let dispatcher = self.clone();
-        Box::pin(async move {
-            let is_about_cluster = request.answered_by() == AnsweredBy::FullNode;
-            match dispatch(&dispatcher, request).await {
-                Reply::Error(RefusalBody::Full(why))
-                    if is_about_cluster && why.kind == RefusalKind::NotFound =>
-                {
-                    match dispatcher.cluster.check_current().await {
-                        Ok(()) => why.into(),
-                        Err(cut_off) => why.when_cut_off(&cut_off.text).into(),
-                    }
-                }
-                reply => reply,
-            }
-        })
+        Box::pin(async move { answer(&dispatcher, request).await })
+    }
+}
+
+/// Says that a thing does not exist only by the present state, because a script takes that for final.
+async fn answer(dispatcher: &Dispatcher, request: Request) -> Reply {
+    let cluster = &dispatcher.cluster;
+    let applied = cluster.state().applied;
+    let why = match dispatch(dispatcher, &request).await {
+        Reply::Error(RefusalBody::Full(why))
+            if why.kind == RefusalKind::NotFound && request.answered_by() == AnsweredBy::FullNode =>
+        {
+            why
+        }
+        reply => return reply,
+    };
+    // A change has caught up before it began.
+    let is_read = request.policy() != Policy::Change;
+    let outdated = if is_read { cluster.why_behind().await } else { None };
+    match outdated.or(cluster.check_current().await.err().map(|cut_off| cut_off.text)) {
+        Some(reason) => why.when_cut_off(&reason).into(),
+        None if is_read && cluster.state().applied != applied => dispatch(dispatcher, &request).await,
+        None => why.into(),
     }
 }
 
@@ -136,12 +148,12 @@ fn greeting(cluster: &Cluster) -> Greeting {
 /// Defines `dispatch` from a table with the result of each request. `$r` is the request.
 macro_rules! routes {
     (|$r:ident, $cluster:ident, $ops:ident, $historian:ident, $jobs:ident| $($name:ident => $result:expr,)*) => {
-        async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
+        async fn dispatch(dispatcher: &Dispatcher, request: &Request) -> Reply {
             let Dispatcher { cluster: $cluster, operations: $ops, historian: $historian, jobs: $jobs, .. } = dispatcher;
-            if let Err(refusal) = check_answerable(dispatcher, &request).await {
+            if let Err(refusal) = check_answerable(dispatcher, request).await {
                 return refusal.into();
             }
-            match &request {
+            match request {
                 Request::Status(_) | Request::PatientStatus(_) if asker::current().is_some() => {
                     whole(of_asker($ops, None).await).await
                 }

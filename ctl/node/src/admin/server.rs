@@ -401,7 +401,8 @@ pub(super) fn not_understood(error: &serde_json::Error) -> Refusal {
         return Refusal::invalid(format!("this node does not understand the request ({error}); correct it"));
     }
     RefusalKind::Unsupported.with(format!(
-        "this node does not understand the request ({error}); use a blkrepl of its version ({})",
+        "this node does not understand the request ({error}); check the spelling, or use a blkrepl of its version \
+         ({})",
         env!("CARGO_PKG_VERSION")
     ))
 }

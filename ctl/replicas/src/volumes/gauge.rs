@@ -86,22 +86,22 @@ impl Volumes {
                 let id = volume.id;
                 let size = volume.geometry.size();
                 let is_open = volume.member(config.id).is_some() && this.handle(id).is_some();
-                let replica = Occupant { volume: id, size, path, pool, is_store: false, is_open };
+                let meta = Some(this.known_place(volume).place.paths().meta.clone());
+                let replica = Occupant { volume: id, size, path, pool, meta, is_open };
                 let store = volume.geometry.store().map(|store| {
                     let place = this.store_place(&state, volume, Neighbours::default());
                     let pool = if place.is_pooled() { replica.pool.clone() } else { None };
-                    Occupant {
-                        volume: id,
-                        size: store.size,
-                        path: place.path(),
-                        pool,
-                        is_store: true,
-                        is_open,
-                    }
+                    Occupant { volume: id, size: store.size, path: place.path(), pool, meta: None, is_open }
                 });
                 [replica].into_iter().chain(store)
             });
-            let measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
+            let mut measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
+            // An operator may have given up the snapshot space meanwhile.
+            let now = this.cluster.state();
+            for (id, place) in measured.places.iter_mut().filter(|(_, place)| place.deleted) {
+                place.deleted =
+                    now.volumes.get(id).map(|it| it.geometry) == state.volumes.get(id).map(|it| it.geometry);
+            }
             *lock(&this.gauge.last) = measured;
         });
         let _last_result_stays_after_a_panic = measuring.await;

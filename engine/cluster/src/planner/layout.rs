@@ -282,9 +282,9 @@ impl<'a> Layout<'a> {
         }
     }
 
-    fn margin(&self, places: &[Place]) -> f64 {
+    fn mean_share(&self, places: &[Place]) -> f64 {
         let booked: u128 = places.iter().filter_map(|place| self.booked.get(place)).sum();
-        TOLERANCE * booked as f64 / places.iter().map(|place| self.sizes[place] as f64).sum::<f64>()
+        booked as f64 / places.iter().map(|place| self.sizes[place] as f64).sum::<f64>()
     }
 
     fn by_share<'p>(&self, places: &'p [Place]) -> Vec<(f64, &'p Place)> {
@@ -294,7 +294,8 @@ impl<'a> Layout<'a> {
     }
 
     fn even_pool(&mut self, places: &[Place], fixed: &BTreeSet<VolumeId>) {
-        let margin = self.margin(places);
+        let mean = self.mean_share(places);
+        let margin = TOLERANCE * mean;
         // The pairs of places between which no replica can move.
         let mut stuck = BTreeSet::new();
         loop {
@@ -307,7 +308,7 @@ impl<'a> Layout<'a> {
             });
             let found = pairs.find_map(|(from, to)| {
                 let volume =
-                    (!stuck.contains(&(from.0, to.0))).then(|| self.evening_volume(from, to, fixed))?;
+                    (!stuck.contains(&(from.0, to.0))).then(|| self.evening_volume(from, to, mean, fixed))?;
                 stuck.extend(volume.is_none().then_some((from.0, to.0)));
                 Some((volume?, from.0, to.clone()))
             });
@@ -321,6 +322,7 @@ impl<'a> Layout<'a> {
         &self,
         from: &Place,
         to: &Place,
+        mean: f64,
         fixed: &BTreeSet<VolumeId>,
     ) -> Option<&'a VolumeRecord> {
         let state = self.state;
@@ -341,7 +343,10 @@ impl<'a> Layout<'a> {
         };
         // The nearest replica on each side of the ideal weight. A search of all would cost the square of the volumes.
         let content = self.content.get(from)?;
-        let ideal = ((gap / per_byte) as u64, VolumeId(u128::MAX));
+        // What a small place gets beyond the mean share may be too large to leave it again.
+        let lack = (mean - self.share(to)) * self.sizes[to] as f64;
+        let weight = if lack > 0.0 { lack.min(gap / per_byte) } else { gap / per_byte };
+        let ideal = (weight as u64, VolumeId(u128::MAX));
         let is_light_enough =
             |(weight, _): &&(u64, VolumeId)| *weight as f64 * per_byte < gap * (2.0 - TOLERANCE);
         let lighter = content.range(..=ideal).rev().find(|(_, id)| may_move(id));
@@ -375,7 +380,7 @@ impl<'a> Layout<'a> {
             let places = self.places_of(pool);
             let by_share = self.by_share(&places);
             let [(high, fullest), (low, emptiest)] = [*by_share.last()?, *by_share.first()?];
-            let is_uneven = high - low > self.margin(&places).max(TOLERANCE);
+            let is_uneven = high - low > TOLERANCE * self.mean_share(&places).max(1.0);
             is_uneven.then(|| [(fullest.clone(), high), (emptiest.clone(), low)])
         };
         pools.into_iter().filter_map(extremes).collect()

@@ -1,6 +1,6 @@
 //! How a backup plan backs up, and when its backups are due.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::retention::Retention;
 
@@ -18,6 +18,7 @@ pub struct PlanSettings {
     /// A time of day in UTC at which a backup is due.
     pub at_s: u64,
     /// Which backups are kept; `None` keeps all.
+    #[serde(deserialize_with = "rules_or_all")]
     pub keep: Option<Retention>,
     /// The age of the last full image at which a new one is written; 0 is the same as `null`.
     pub full_every_s: Option<u64>,
@@ -35,6 +36,12 @@ pub struct PlanSettings {
 #[must_use]
 pub fn backup_interval(every_s: Option<u64>, keep: Option<&Retention>) -> u64 {
     every_s.unwrap_or_else(|| keep.map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
+}
+
+/// A request takes the word that a flag and a file take.
+fn rules_or_all<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Retention>, D::Error> {
+    let text = Option::<String>::deserialize(from)?;
+    text.map_or(Ok(None), |text| Retention::parse_or_all(&text)).map_err(serde::de::Error::custom)
 }
 
 impl PlanSettings {

@@ -124,16 +124,19 @@ pub(super) fn check_booking(draft: &mut Draft<'_>) {
     }
 }
 
-/// Refuses new volumes with `copies` that no choice of nodes can fit into a pool, whose nodes have these bytes `left`.
+/// Refuses new `copies` that no choice of nodes can fit into a pool, whose nodes have these bytes `left`.
 fn check_copies(draft: &mut Draft<'_>, pool: &String, left: &[u64]) {
     let is_only = draft.target.pools.len() == 1
         && draft.present.status.nodes.iter().filter(|node| node.kind == NodeKind::Data).count() == left.len();
-    let new = draft.target.volumes.iter().filter(|(name, volume)| {
-        !draft.present.setup.volumes.contains_key(*name)
-            && volume.pool.as_ref().map_or(is_only, |own| own == pool)
+    let more = draft.target.volumes.iter().filter_map(|(name, volume)| {
+        let wished =
+            draft.present.status.volume(name).map_or(0, |view| view.wish.as_ref().map_or(0, |it| it.copies));
+        let has = draft.present.setup.volumes.get(name).map_or(0, |old| old.replicas.len());
+        let more = usize::from(draft.wanted.volumes.get(name)?.copies?).saturating_sub(wished.max(has));
+        let lies_there = volume.pool.as_ref().map_or(is_only, |own| own == pool);
+        (lies_there && more > 0).then_some((volume.size, more as u64))
     });
-    let mut volumes =
-        Vec::from_iter(new.filter_map(|(_, volume)| Some((volume.size, u64::from(volume.copies?)))));
+    let mut volumes = Vec::from_iter(more);
     volumes.sort_unstable_by(|a, b| b.cmp(a));
     let sum = |numbers: &mut dyn Iterator<Item = u64>| numbers.fold(0, u64::saturating_add);
     let needed = sum(&mut volumes.iter().map(|(size, copies)| size.saturating_mul(*copies)));
@@ -147,8 +150,7 @@ fn check_copies(draft: &mut Draft<'_>, pool: &String, left: &[u64]) {
     if needed > room || lacks_gaps {
         let [needed, room] = [needed, room].map(bytes);
         let pieces = if lacks_gaps { ", in pieces that are too small" } else { "" };
-        let why =
-            format!("the copies of its new volumes add up to {needed}, and its limit leaves {room}{pieces}");
+        let why = format!("its new copies add up to {needed}, and its limit leaves {room}{pieces}");
         draft.places.wrong(&["pool", pool], why);
     }
 }

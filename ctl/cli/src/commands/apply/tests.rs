@@ -435,6 +435,12 @@ fn the_pool_of_a_file_binds_repairs_and_a_move_into_one_zone_is_foretold() {
     let limited = |size| format!("{pools}overbook = '100%'\n[volume.w]\nsize = '{size}MiB'\ncopies = 3");
     assert_eq!(steps(&present, &limited(3), false), "pool_set p, volume_create w");
     assert!(refusal(&present, &limited(4), false).contains("add up to 12 MiB, and its limit leaves 10 MiB"));
+    let raised = limited(3).replace("[volume.w]", "[volume.v]\nsize = '1MiB'\ncopies = 3\n[volume.w]");
+    assert!(plan(&present, &raised, false).is_ok());
+    assert!(
+        refusal(&present, &(raised + "\n[volume.x]\nsize = '1MiB'\ncopies = 1"), false)
+            .contains("add up to 11 MiB")
+    );
 
     present.status.nodes.iter_mut().for_each(|node| node.storage.clear());
     present.setup.zones =

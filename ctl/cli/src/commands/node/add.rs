@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use blkrepl_api::{Differences, Invited, NodeKind, Refusal, request, word};
+use blkrepl_api::{Differences, Invited, NodeKind, Refusal, RefusalKind, request, word};
+use blkrepl_cluster::Duty;
 use blkrepl_host::args::path;
 use blkrepl_host::console;
 use clap::Args;
@@ -43,8 +44,14 @@ impl NodeAddArgs {
     fn existing(&self, invocation: &Invocation) -> Result<Option<Invited>, Refusal> {
         let request::NodeAdd { node: name, witness, vote_only, valid_s: _, public_key: _ } = &self.request;
         invocation.catch_up_or_fail()?;
-        let nodes = invocation.partial_status(&[])?.nodes;
-        let Some(node) = nodes.iter().find(|node| node.name == *name) else { return Ok(None) };
+        let status = invocation.partial_status(&[])?;
+        let Some(node) = status.nodes.iter().find(|node| node.name == *name) else { return Ok(None) };
+        if node.duty == Some(Duty::Leaving) {
+            return Err(RefusalKind::InUse.with(format!(
+                "node {name} exists, but is leaving the cluster; see `blkrepl job list`. To keep it, type \
+                 `blkrepl node undrain {name}`"
+            )));
+        }
         let mut found = Differences::default();
         let kind = if *witness || *vote_only { NodeKind::Witness } else { NodeKind::Data };
         found.add("the kind", node.kind, Some(kind), word);

@@ -604,6 +604,16 @@ fn a_rebalance_relieves_a_place_that_other_files_have_filled_although_the_shares
 }
 
 #[test]
+fn a_rebalance_gives_a_small_place_no_replica_far_beyond_its_share() {
+    let mut b = Bench::new("aaaaa", [64, 32, 32, 16, 16, 8, 8, 8, 8].map(|size| (size, vec![0, 1])));
+    for (at, size) in (0..).zip([300, 300, 1000, 70, 150]) {
+        b.sizes.insert((node(at), None), size * MIB);
+    }
+    let warnings = b.foresee(&REBALANCE).warnings;
+    assert!(warnings.iter().all(|warning| !warning.contains("uneven")), "{warnings:?}");
+}
+
+#[test]
 fn two_equal_commands_share_one_job() {
     let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
     b.begin(Task::Rebalance { only_primaries: false });
