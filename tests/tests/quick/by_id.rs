@@ -53,6 +53,18 @@ fn an_id_follows_its_volume_and_never_means_the_next_one_with_that_name() {
             events.iter().any(|it| it["data"]["command"] == r#"volume_delete volume="old""#),
             "{events:?}"
         );
+
+        // A node that is cut off cannot know whether a volume exists.
+        for node in ["n2", "n3"] {
+            cluster.kill(node)?;
+        }
+        wait_for("the loss of the quorum", FAILOVER_LIMIT, || {
+            let kind = admin.snapshots(&first).err().map(|why| why.kind);
+            ensure!(kind == Some(RefusalKind::NoQuorum), "{kind:?}");
+            Ok(())
+        })?;
+        let shown = cluster.cli("n1", &["volume", "show", "old", "--json"])?;
+        ensure!(shown.stdout.contains("no_quorum"), "{}", shown.text());
         Ok(())
     });
 }

@@ -192,6 +192,9 @@ fn jobs_that_take_a_node_out_outlive_their_commands_and_the_leader() {
         fleet.end("n4", Signal::TERM)?;
         interrupt(fleet, "node replace n2 --by n4 --as-file", Signal::KILL)?;
         refused(&fleet.typed("n3", "node remove n4 --dry-run")?, &["copies replicas to n4"])?;
+        wait_for("n2 to leave", FAILOVER_LIMIT, || {
+            refused(&fleet.typed("n3", "node add n2 --if-missing")?, &["is leaving"])
+        })?;
         must(fleet, "n3", "node undrain n2")?;
         ensure!(last_job(fleet)?["state"] == "cancelled", "n2 is still being removed");
         interrupt(fleet, "node replace n2 --by n4", Signal::HUP)?;

@@ -84,6 +84,12 @@ impl OwnJob {
         true
     }
 
+    /// Asks at once whether the job was cancelled, and then sets the interrupt. For the moment before a step that
+    /// destroys something, which may be over before the next regular report.
+    pub(crate) fn look_for_cancel(&self) {
+        self.0.report();
+    }
+
     /// The services that the job has stopped when it began.
     pub(crate) fn stopped(&self) -> Vec<String> {
         lock(&self.0.record).as_ref().map(|(_, request)| request.stops.clone()).unwrap_or_default()

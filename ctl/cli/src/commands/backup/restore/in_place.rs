@@ -359,7 +359,11 @@ impl Restore<'_> {
         if !snapshot.volumes.is_empty() {
             self.finish(&snapshot.into())?;
         }
-        parts.iter_mut().zip(volumes).map(|(part, volume)| self.compare(part, volume)).collect()
+        let differences = parts.iter_mut().zip(volumes).map(|(part, volume)| self.compare(part, volume));
+        let differences = differences.collect::<Result<_>>()?;
+        self.job.look_for_cancel();
+        go_on(self.interrupt)?;
+        Ok(differences)
     }
 
     /// Gives a volume that no replica can serve blank replicas, and begins its fill. Returns that in words.
