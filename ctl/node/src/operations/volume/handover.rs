@@ -17,10 +17,12 @@ use blkrepl_replicas::exports::attachments::sweep::end_left_of;
 use tokio::sync::oneshot;
 
 use crate::operations::Operations;
-use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown, wait_served};
 
 /// Interval at which the primary is asked again for a handover that has not taken effect.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a command waits for a new primary to take over, before it passes that node's refusal on.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn demote(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
     let state = ops.state();
@@ -151,9 +153,15 @@ pub(crate) async fn begin_at_primary(
     cluster: &Cluster,
     record: &VolumeRecord,
     primary: Member,
-    call: impl Call<Answer = ()>,
+    call: impl Call<Answer = ()> + Clone,
 ) -> Result<(), Refusal> {
-    cluster.call(primary.node, call, CALL_TIMEOUT).await.map_err(|error| match error {
+    let mut answer = cluster.call(primary.node, call.clone(), CALL_TIMEOUT).await;
+    // A node that has just become primary may learn of that later than this one.
+    if matches!(answer, Err(CallError::Refused(_))) && wait_served(cluster, record.id, TAKEOVER_TIMEOUT).await
+    {
+        answer = cluster.call(primary.node, call, CALL_TIMEOUT).await;
+    }
+    answer.map_err(|error| match error {
         CallError::Unanswered(refusal) => refusal.reworded(|reason| {
             format!(
                 "the primary of {} has to take part: {reason}. If it is gone, an in-sync replica takes over by itself \
