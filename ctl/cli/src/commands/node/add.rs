@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use blkrepl_api::jobs::JobState;
 use blkrepl_api::{Differences, Invited, NodeKind, Refusal, RefusalKind, request, word};
 use blkrepl_cluster::Duty;
 use blkrepl_host::args::path;
@@ -46,7 +47,13 @@ impl NodeAddArgs {
         invocation.catch_up_or_fail()?;
         let status = invocation.partial_status(&[])?;
         let Some(node) = status.nodes.iter().find(|node| node.name == *name) else { return Ok(None) };
-        if node.duty == Some(Duty::Leaving) {
+        // A node of an earlier release has no jobs.
+        let is_removed = invocation.ask(&request::Jobs {}).unwrap_or_default().iter().any(|job| {
+            job.node.as_ref() == Some(name)
+                && matches!(job.state, JobState::Running | JobState::Stuck)
+                && matches!(job.command.split(' ').nth(1), Some("remove" | "replace"))
+        });
+        if is_removed || node.duty == Some(Duty::Leaving) {
             return Err(RefusalKind::InUse.with(format!(
                 "node {name} exists, but is leaving the cluster; see `blkrepl job list`. To keep it, type \
                  `blkrepl node undrain {name}`"
