@@ -128,7 +128,7 @@ impl Invocation {
                 failed = None;
                 tell(step);
             });
-            // Nobody would learn that the work has stopped, as when an upgrade restarts the asked node.
+            // Without a terminal, the operator would not see the error, as when an upgrade restarts the asked node.
             let is_alone = works_itself && console::is_unread() && !ctrl_c.has_come();
             let may_pass = result.as_ref().is_err_and(Refusal::is_temporary);
             if !(is_alone && may_pass) || failed.get_or_insert_with(Instant::now).elapsed() > RESTART_TIMEOUT
