@@ -224,7 +224,7 @@ impl AdminClient {
             return Ok(None);
         }
         let malformed = |reason: String| ClientError::Malformed { socket: self.socket.clone(), reason };
-        match serde_json::from_str(&line).map_err(|e| malformed(e.to_string()))? {
+        match serde_json::from_slice(line.as_bytes()).map_err(|e| malformed(e.to_string()))? {
             TypedReply::Ok(value) => Ok(Some(value)),
             TypedReply::Error(reason) => Err(ClientError::Refused(reason)),
         }

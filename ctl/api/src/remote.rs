@@ -190,7 +190,7 @@ fn exchange(address: &str, identity: &Identity) -> io::Result<(Stream, Reply)> {
     if BufReader::new((&mut stream).take(GREETING_BYTES_MAX)).read_line(&mut line)? == 0 {
         return Err(io::Error::other("it has closed the connection"));
     }
-    Ok((stream, serde_json::from_str(&line)?))
+    Ok((stream, serde_json::from_slice(line.as_bytes())?))
 }
 
 #[cfg(test)]

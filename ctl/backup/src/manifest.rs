@@ -454,7 +454,7 @@ impl Manifest {
             format: u32,
         }
         ensure!(json.len() <= BYTES_MAX, "it has over {} MiB", BYTES_MAX >> 20);
-        let parsed = serde_json::from_str::<Self>(str::from_utf8(json)?);
+        let parsed = serde_json::from_slice::<Self>(str::from_utf8(json)?.as_bytes());
         let format = match &parsed {
             Ok(manifest) => manifest.format,
             Err(_) => serde_json::from_slice::<Head>(json)?.format,

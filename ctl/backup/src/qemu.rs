@@ -157,7 +157,7 @@ pub(crate) fn extents(directory: &Directory, file: &str) -> Result<Vec<(Range<u6
         let line = line?;
         let json = line.trim_matches(['[', ']', ',']);
         // If qemu-img fails, its last line may be cut off.
-        let Ok(Extent { start, length, present, data }) = serde_json::from_str(json) else {
+        let Ok(Extent { start, length, present, data }) = serde_json::from_slice(json.as_bytes()) else {
             is_understood &= json.is_empty();
             continue;
         };

@@ -108,7 +108,7 @@ fn read_results(output: impl Read, tell: &Sender<Said>) -> Option<Refusal> {
     for line in lines(output) {
         json += &line;
         let older = || Some(Printed::Done { device: older::announced_device(&line)? });
-        match serde_json::from_str(&json).ok().or_else(older) {
+        match serde_json::from_slice(json.as_bytes()).ok().or_else(older) {
             Some(Printed::Done { device }) => _ = tell.send(Said::Device(device)),
             Some(Printed::Refused { error }) => failure = Some(error),
             None => continue,
@@ -139,7 +139,7 @@ pub fn unmap(mut blkrepl: Command, volume: &str, force: bool, timeout: Duration)
     if status.success() {
         return Ok(());
     }
-    match serde_json::from_str(&tool::printed(&results)?) {
+    match serde_json::from_slice(tool::printed(&results)?.as_bytes()) {
         Ok(Printed::Refused { error })
             if error.kind == RefusalKind::NotFound || older::is_not_mapped(&error) =>
         {

@@ -59,7 +59,7 @@ pub fn parse_json<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
             json.push(escaped);
         }
     }
-    serde_json::from_str(&json)
+    serde_json::from_slice(json.as_bytes())
 }
 
 #[cfg(test)]

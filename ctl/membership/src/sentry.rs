@@ -141,7 +141,8 @@ pub fn run(node: i32) -> Result<()> {
     let process = process.context("cannot watch the node")?;
     // A line that the node's death has cut off does not count.
     let lines = std::io::stdin().lock().lines().map_while(Result::ok);
-    let orders = lines.filter_map(|line| serde_json::from_str::<Option<Orders>>(&line).ok()).last();
+    let orders =
+        lines.filter_map(|line| serde_json::from_slice::<Option<Orders>>(line.as_bytes()).ok()).last();
     // The end of the input is no proof: only the kernel's word on the process is.
     wait_for_end(&process)?;
     let Some(orders) = orders.flatten() else { return Ok(()) };

@@ -16,6 +16,7 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{LogIndex, Nanos};
 use blkrepl_host::config::services::ServicesConfig;
 use blkrepl_host::node_dir::holder;
+use blkrepl_host::task::JoinHandle;
 use blkrepl_host::{sandbox, task};
 use blkrepl_membership::cluster::Cluster;
 use blkrepl_membership::events::{EventLog, NewEvent};
@@ -24,7 +25,6 @@ use blkrepl_supervisor::exchange::{Exchange, LOCK_FILE, Order, Orders, OwnNode, 
 use blkrepl_supervisor::{TICK, has_time_to_start, watchdog};
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
 
 use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;

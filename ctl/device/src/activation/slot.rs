@@ -200,7 +200,7 @@ impl Slot {
 
     fn said(&self) -> Said {
         let noted = fs::read_to_string(self.dir.join(SAID)).unwrap_or_default();
-        serde_json::from_str(&noted)
+        serde_json::from_slice(noted.as_bytes())
             .unwrap_or_else(|_| older::failure(&noted).map_or(Said::Log(noted), Said::Failure))
     }
 

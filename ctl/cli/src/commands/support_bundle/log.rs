@@ -48,7 +48,7 @@ fn tail(path: &Path) -> std::io::Result<String> {
 
 /// A line of any format, in the text format.
 fn cleaned(line: &str) -> String {
-    let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
+    let Ok(Value::Object(fields)) = serde_json::from_slice(line.as_bytes()) else {
         return if line.starts_with('{') { WITHHELD.into() } else { of_text(line) };
     };
     let field = |name: &str| fields.get(name).and_then(Value::as_str);

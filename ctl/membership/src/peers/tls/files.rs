@@ -126,7 +126,7 @@ impl Files {
     /// A file is missing or damaged.
     pub fn load(&self) -> anyhow::Result<Option<(Key, Authorities<Key>, Members)>> {
         let Some(members) = self.read(MEMBERS)? else { return Ok(None) };
-        let members: Members = serde_json::from_str(&blkrepl_tls::text::decode(&members))
+        let members: Members = serde_json::from_slice(blkrepl_tls::text::decode(&members).as_bytes())
             .with_context(|| format!("cannot use {}", self.0.join(MEMBERS).display()))?;
         let key =
             |name| self.read_key(name)?.with_context(|| format!("{} is gone", self.0.join(name).display()));

@@ -197,5 +197,5 @@ async fn ask(stream: &mut BufReader<UnixStream>, step: &FreezeStep) -> io::Resul
     let _closed = stream.get_mut().write_all(request.as_bytes()).await;
     let mut line = String::new();
     stream.read_line(&mut line).await?;
-    Ok(serde_json::from_str(&line)?)
+    Ok(serde_json::from_slice(line.as_bytes())?)
 }

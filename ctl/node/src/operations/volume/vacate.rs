@@ -132,7 +132,7 @@ pub(super) async fn run_outside(ops: &Operations, verb: &str, volume: &str) -> R
         ErrorKind::TimedOut => RefusalKind::Overtaken.with(why.to_string()),
         _ => Refusal::failed(why),
     })?;
-    let kind = match serde_json::from_str(&said.out) {
+    let kind = match serde_json::from_slice(said.out.as_bytes()) {
         _ if said.status.success() => return Ok(()),
         Ok(Reply::Error(body)) => Refusal::from(body).kind,
         _ => RefusalKind::Failed,
