@@ -26,7 +26,7 @@ use blkrepl_core::tally::Histogram;
 use blkrepl_core::types::{BlockRange, Geometry, Nanos, STORE_OFFSET, STORE_START, Store, SumKind};
 use blkrepl_core::wire::BufId;
 use blkrepl_storage::{OpenFile, OpenStore, STORE_HEADER_LEN, VolumeFiles};
-use rustix::fs::{FileType, OFlags};
+use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags};
 
 use crate::buffers::Buffers;
 use crate::digests::{read_result, sums_of};
@@ -40,6 +40,9 @@ use crate::sums::{SumsJob, SumsKeeper};
 
 /// Bytes of zeroes written at a time where holes cannot be punched.
 const ZERO_CHUNK: usize = 1 << 20;
+
+pub(super) const TRUNCATED: &str = "the file is shorter than the volume, something truncated it while in use; \
+    replace this replica";
 
 /// An open file or device.
 struct Object {
@@ -291,6 +294,13 @@ impl Object {
         kind_of(&source)
     }
 
+    /// True for a regular file of fewer bytes. It asks no server or device, so a disk that hangs does not block it.
+    fn is_shorter_than(&self, len: u64) -> bool {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let found = rustix::fs::statx(&*self.file, c"", flags, StatxFlags::TYPE | StatxFlags::SIZE);
+        found.is_ok_and(|it| FileType::from_raw_mode(it.stx_mode.into()).is_file() && it.stx_size < len)
+    }
+
     /// Switches the file from O_DIRECT to buffered I/O, and logs a warning.
     fn give_up_direct(&mut self) {
         if !self.direct {
@@ -342,8 +352,7 @@ impl Transfer {
             tracing::error!(
                 file = %object.path.display(), offset = self.at + reached as u64,
                 missing = self.span.len - reached,
-                "{what} ended early: the file is shorter than the volume, something truncated it while in use; \
-                 restore its size and let this replica be resynced"
+                "{what} ended early: {TRUNCATED}"
             );
             return StepOutcome::Failed(DiskErrorKind::Io);
         }
@@ -481,9 +490,20 @@ impl Disk {
         (file, at, usize::try_from(len).expect("addresses have 64 bits here"))
     }
 
+    /// True if something has truncated the data file, and this write of the last block would give it its length back.
+    /// Nothing would show then that the blocks in between are lost.
+    fn would_hide_truncation(&self, op: &DiskOp) -> bool {
+        let (DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. }) = op else { return false };
+        blocks.end() == self.geometry.blocks() && self.objects.data.is_shorter_than(self.geometry.size())
+    }
+
     /// Starts an operation.
     pub(super) fn start(&mut self, io: &mut Io, request: DiskRequest) {
         let id = request.id;
+        if self.would_hide_truncation(&request.op) {
+            tracing::error!(file = %self.objects.data.path.display(), "write refused: {TRUNCATED}");
+            return self.finished.push_back(DiskDone::new(id, Err(DiskErrorKind::Io)));
+        }
         let operation = match request.op {
             DiskOp::Read { blocks, digest } => {
                 let (file, at, len) = self.place_in_buffer(blocks);

@@ -20,7 +20,7 @@ use blkrepl_core::types::Geometry;
 use blkrepl_storage::content::{end_of, is_blank};
 use blkrepl_storage::{identity_of, reserve_sums};
 
-use crate::disk::kind_of;
+use crate::disk::{TRUNCATED, kind_of};
 use crate::holes::Waker;
 
 /// Extends the data object and the metadata file of one replica, on a separate thread.
@@ -88,6 +88,9 @@ fn extend(data: &File, from: u64, to: u64) -> io::Result<DiskResult> {
         return Err(io::Error::new(io::ErrorKind::StorageFull, format!("the device has {found} bytes")));
     }
     if !is_device {
+        if found < from {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, TRUNCATED));
+        }
         if !is_blank(data, from)? {
             let text = format!("there is data behind byte {from}, where the volume ends");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
@@ -130,6 +133,14 @@ mod tests {
             assert!(end_of(&file).unwrap() >= to && is_blank(&file, SIZE).unwrap());
         }
         assert!(!is_blank(&file, SIZE - 4096).unwrap());
+    }
+
+    #[test]
+    fn a_truncated_file_does_not_get_its_length_back() {
+        let file = file();
+        file.set_len(4096).unwrap();
+        assert_eq!(extend(&file, SIZE, 2 * SIZE).unwrap_err().to_string(), TRUNCATED);
+        assert_eq!(end_of(&file).unwrap(), 4096);
     }
 
     #[test]

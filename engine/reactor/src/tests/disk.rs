@@ -253,6 +253,13 @@ fn a_data_file_that_is_truncated_in_use_is_an_error_and_not_zeroes() {
             Ok(DiskResult::Extents(data)),
             "nor is it a hole"
         );
+        let blocks = BlockRange::between(255, 256);
+        let buf = bench.io.buffers.alloc(4096);
+        for op in [DiskOp::Write { blocks, buf, durable: false }, DiskOp::Zero { blocks, durable: false }] {
+            assert_eq!(bench.run(op), Err(DiskErrorKind::Io), "it would get its length back");
+        }
+        bench.io.buffers.release(buf);
+        assert_eq!(std::fs::metadata(paths(&dir).data).unwrap().len(), 10_000);
         assert_eq!(bench.io.buffers.in_use(), 0);
     }
 }
