@@ -56,6 +56,9 @@ pub struct JobView {
     pub begun: u64,
     /// The node that it drains, empties or removes, while that node exists.
     pub node: Option<String>,
+    /// True if it takes that node out of the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removes_node: bool,
     /// The node on whose machine its command runs, if the job needs that command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runs_on: Option<String>,
@@ -109,6 +112,7 @@ impl JobView {
             by: job.order.by.clone(),
             begun: job.order.time,
             node: job.order.task.node().and_then(name),
+            removes_node: matches!(job.order.task, Task::Remove(_)),
             runs_on: job.order.task.import().and_then(|import| name(import.node?)),
             volumes,
             stopped,

@@ -51,7 +51,7 @@ impl NodeAddArgs {
         let is_removed = invocation.ask(&request::Jobs {}).unwrap_or_default().iter().any(|job| {
             job.node.as_ref() == Some(name)
                 && matches!(job.state, JobState::Running | JobState::Stuck)
-                && matches!(job.command.split(' ').nth(1), Some("remove" | "replace"))
+                && job.removes_node
         });
         if is_removed || node.duty == Some(Duty::Leaving) {
             return Err(RefusalKind::InUse.with(format!(
