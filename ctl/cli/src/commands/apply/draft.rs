@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use blkrepl_api::jobs::WishView;
 use blkrepl_api::{NodeKind, Refusal, RefusalKind, Request};
 use blkrepl_cluster::Level;
 
@@ -38,6 +39,8 @@ pub(super) struct Draft<'a> {
     pub(super) options: &'a Options,
     /// The provisioner or driver that manages a volume now, by the volume's name.
     pub(super) owners: BTreeMap<&'a str, &'a str>,
+    /// The recorded wish of each volume, by its name.
+    pub(super) wishes: BTreeMap<&'a str, &'a WishView>,
     pub(super) places: Places,
     pub(super) model: Model,
     /// What the cluster has after the last step.

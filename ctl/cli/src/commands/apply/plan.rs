@@ -28,7 +28,9 @@ impl Plan {
         let target = Setup::default();
         let now = &present.setup;
         let owners = owners::of(present);
-        let mut draft = Draft { wanted, present, options, owners, places, model, target, plan };
+        let views = present.status.volumes.iter();
+        let wishes = views.filter_map(|view| Some((view.name.as_str(), view.wish.as_ref()?))).collect();
+        let mut draft = Draft { wanted, present, options, owners, wishes, places, model, target, plan };
         let volumes = owners::spare_volumes(&mut draft);
         let clients = owners::spare_clients(&mut draft);
         draft.target.volumes = draft.merged("volume", &now.volumes, volumes);

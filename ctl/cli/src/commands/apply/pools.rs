@@ -129,8 +129,7 @@ fn check_copies(draft: &mut Draft<'_>, pool: &String, left: &[u64]) {
     let is_only = draft.target.pools.len() == 1
         && draft.present.status.nodes.iter().filter(|node| node.kind == NodeKind::Data).count() == left.len();
     let more = draft.target.volumes.iter().filter_map(|(name, volume)| {
-        let wished =
-            draft.present.status.volume(name).map_or(0, |view| view.wish.as_ref().map_or(0, |it| it.copies));
+        let wished = draft.wishes.get(name.as_str()).map_or(0, |wish| wish.copies);
         let has = draft.present.setup.volumes.get(name).map_or(0, |old| old.replicas.len());
         let more = usize::from(draft.wanted.volumes.get(name)?.copies?).saturating_sub(wished.max(has));
         let lies_there = volume.pool.as_ref().map_or(is_only, |own| own == pool);

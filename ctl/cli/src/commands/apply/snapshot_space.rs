@@ -84,7 +84,7 @@ fn resize(draft: &mut Draft<'_>, name: &str, had: u64, size: u64) {
 }
 
 /// Has the nodes try the space of a volume that stays where it is. Of any other volume, only this much is known
-/// beforehand: its space must not exceed the largest storage.
+/// beforehand: its space must not exceed the largest storage, if all nodes have told theirs.
 fn check_room(draft: &mut Draft<'_>, name: &str, size: u64, trial: Request) {
     let nodes_of =
         |setup: &Setup| setup.volumes.get(name).map(|volume| BTreeSet::from_iter(volume.replicas.clone()));
@@ -97,6 +97,7 @@ fn check_room(draft: &mut Draft<'_>, name: &str, size: u64, trial: Request) {
     if let Some(largest) = rooms.map(|room| room.size_bytes).max()
         && size > largest
         && !has_own_disks
+        && draft.present.status.nodes.iter().all(|node| node.reachable)
     {
         let why = format!("no node has storage of more than {}", bytes(largest));
         draft.places.wrong(&["volume", name, "snapshot_space"], why);

@@ -209,6 +209,8 @@ fn snapshot_space_that_has_grown_by_itself_fits_the_file_from_before() {
         serde_json::from_value(json!([{"kind": "dir", "path": "/d", "room": room}])).unwrap();
     let new = "[volume.new]\nsize = '8M'\nsnapshot_space = '10T'";
     assert!(refusal(&present, new, false).contains("no node has storage of more than"));
+    present.status.nodes[1].reachable = false;
+    assert!(plan(&present, new, false).is_ok());
 }
 
 #[test]

@@ -269,7 +269,7 @@ fn move_replicas(
     new: &Volume,
 ) -> BTreeMap<String, Option<String>> {
     // The file is compared with the volume's wish. The cluster may have rebuilt a lost replica on another node.
-    let wish = draft.present.status.volume(name).and_then(|view| view.wish.as_ref());
+    let wish = draft.wishes.get(name).copied();
     let copies = wish.map_or(old.replicas.len(), |wish| wish.copies);
     let is_wished = wish.is_some_and(|wish| wish.names(&new.replicas));
     if is_wished && new.replicas.iter().any(|node| !old.replicas.contains(node)) {

@@ -33,7 +33,7 @@ pub(super) fn foretell(draft: &mut Draft<'_>, name: &str, before: &[String], aft
     let has_zones = BTreeSet::from_iter(draft.target.zones.values()).len() > 1;
     let was_spread = count(present, before) > 1 || present.is_empty() && has_zones && after.len() > 1;
     if was_spread && count(&draft.target.zones, after) == 1 && !draft.target.zones.is_empty() {
-        let wish = draft.present.status.volume(name).and_then(|view| view.wish.as_ref());
+        let wish = draft.wishes.get(name).copied();
         let may_move = before == after && wish.is_some_and(|wish| !wish.names(before));
         let then = if may_move { ", until the cluster has copied one to another zone" } else { "" };
         draft.plan.report.remark("volume", name, format!("puts all its copies into one zone{then}"));
