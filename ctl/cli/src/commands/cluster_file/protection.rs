@@ -100,7 +100,7 @@ pub(super) fn set_of_mirror(mirror: &mut Mirror, key: &str, value: &Value) -> Re
         "volumes" => mirror.volumes = names(value)?,
         "standby" => mirror.is_standby = parse_switch(&text)?,
         "every" => mirror.every_s = Some(parse_interval(&text, 1)?).filter(|every| *every != Mirror::EVERY_S),
-        "alert_after" => mirror.alert_after_s = Some(parse_interval(&text, 1)?),
+        "alert_after" => mirror.alert_after_s = Some(parse_interval(&text, 2)?),
         "rate" => mirror.rate = parse_rate(&text)?,
         _ => bail!(unknown(mirror_keys(mirror).into_iter().map(|(key, _)| key))),
     }

@@ -17,7 +17,7 @@ const YEAR: u64 = 366 * 24 * 3600;
 pub(super) struct PaceArgs {
     /// The age of the far site's copy above which the mirror counts as behind, such as 10m [default: three times
     /// --every, and at least 10m].
-    #[arg(long, value_name = "TIME", value_parser = interval(1))]
+    #[arg(long, value_name = "TIME", value_parser = interval(2))]
     pub(super) alert_after: Option<u64>,
     /// The most that is sent in a second, such as 20MB or 100Mbit, or `none` [default: none].
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
