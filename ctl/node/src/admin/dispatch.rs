@@ -105,11 +105,13 @@ async fn answer(dispatcher: &Dispatcher, request: Request) -> Reply {
     };
     // A change has caught up before it began.
     let is_read = request.policy() != Policy::Change;
-    let outdated = if is_read { cluster.why_behind().await } else { None };
-    match outdated.or(cluster.check_current().await.err().map(|cut_off| cut_off.text)) {
-        Some(reason) => why.when_cut_off(&reason).into(),
-        None if is_read && cluster.state().applied != applied => dispatch(dispatcher, &request).await,
-        None => why.into(),
+    if is_read && let Some(reason) = cluster.why_behind().await {
+        return why.when_cut_off(&reason).into();
+    }
+    match cluster.check_current().await {
+        Err(cut_off) => why.when_cut_off(&cut_off.text).into(),
+        Ok(()) if is_read && cluster.state().applied != applied => dispatch(dispatcher, &request).await,
+        Ok(()) => why.into(),
     }
 }
 
