@@ -198,16 +198,17 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// One move can make room for another, so spreading and evening out are repeated until nothing moves.
+    /// One move can make room for another, so all steps are repeated until nothing moves.
     fn improve(&mut self) {
         let state = self.state;
         let mut fixed = state.volumes_of_services();
         fixed.extend(&self.spared);
-        for place in Vec::from_iter(self.sizes.keys().cloned()) {
-            self.relieve(&place, &fixed);
-        }
+        let mut relieved = BTreeSet::new();
         loop {
             let planned = self.moves.len();
+            for place in Vec::from_iter(self.sizes.keys().cloned()) {
+                self.relieve(&place, &fixed, &mut relieved);
+            }
             for volume in state.volumes.values() {
                 self.spread(volume);
             }
@@ -221,8 +222,13 @@ impl<'a> Layout<'a> {
     }
 
     /// Moves replicas out of a nearly full place, the one with most data first, to places that stay roomy. The shares
-    /// do not show such a place if other files fill it.
-    fn relieve(&mut self, from: &Place, fixed: &BTreeSet<VolumeId>) {
+    /// do not show such a place if other files fill it. A replica leaves a node only once for this, so that planning ends.
+    fn relieve(
+        &mut self,
+        from: &Place,
+        fixed: &BTreeSet<VolumeId>,
+        relieved: &mut BTreeSet<(VolumeId, NodeId)>,
+    ) {
         let state = self.state;
         let pool = from.1.as_deref();
         let is_full = |layout: &Self| layout.ledger.usable(from.0, pool).is_ok_and(|it| it.is_nearly_full());
@@ -238,6 +244,7 @@ impl<'a> Layout<'a> {
                 && let Ok(to) = self.best_place(volume, from.0, pool)
                 && self.ledger.usable(to.0, to.1.as_deref()).is_ok_and(|it| it.stays_roomy(size))
                 && self.may_move(volume, from.0, to.0)
+                && relieved.insert((volume.id, from.0))
             {
                 self.plan(volume, from.0, to);
             }
@@ -272,14 +279,24 @@ impl<'a> Layout<'a> {
         let is_primary = |node| self.primaries.get(&volume.id) == Some(&node);
         places.sort_by_key(|place| (Reverse(self.booked.get(place).copied()), is_primary(place.0)));
         for (from, pool) in places {
-            let mates = self.mates(volume.id, from, from);
-            if mates > 0
-                && let Ok(to) = self.best_place(volume, from, pool.as_deref())
-                && self.mates(volume.id, from, to.0) < mates
-            {
+            if let Some(to) = self.safer_place(volume, from, pool.as_deref()) {
                 self.plan(volume, from, to);
             }
         }
+    }
+
+    /// A place for the replica on `from` in a zone that has fewer of the volume's other replicas.
+    pub(super) fn safer_place(
+        &self,
+        volume: &VolumeRecord,
+        from: NodeId,
+        pool: Option<&str>,
+    ) -> Option<Place> {
+        let mates = self.mates(volume.id, from, from);
+        if mates == 0 {
+            return None;
+        }
+        self.best_place(volume, from, pool).ok().filter(|to| self.mates(volume.id, from, to.0) < mates)
     }
 
     fn mean_share(&self, places: &[Place]) -> f64 {

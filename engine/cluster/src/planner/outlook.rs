@@ -123,7 +123,11 @@ impl Outlook {
                 self.warnings.push(format!("some places get no replica from a pool{}", reasons(&unusable)));
             }
             let inspector = Inspector::new(state);
-            let crowded = names(state.volumes.values().filter(|it| inspector.crowded(it).next().is_some()));
+            let will_spread = |volume: &&VolumeRecord| {
+                let mut crowded = inspector.crowded(volume);
+                crowded.any(|node| layout.safer_place(volume, node, state.pool_of(volume, node)).is_some())
+            };
+            let crowded = names(state.volumes.values().filter(will_spread));
             if !crowded.is_empty() {
                 self.warnings.push(format!(
                     "the cluster moves replicas of {crowded} to other zones by itself, so this plan may change; repeat \
