@@ -40,12 +40,11 @@ pub(super) fn plan(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume
     };
     // A limit below the space means the same as one that equals it.
     let limit = new.snapshot_limit.map_or(follows, |limit| if limit > 0 { limit.max(size) } else { 0 });
-    if new.snapshot_limit.is_some_and(|limit| (1..STORE_SIZE_MIN).contains(&limit)) {
-        draft.places.wrong(&path, too_small());
-    }
     if limit != follows {
         if !can_grow {
             draft.places.wrong(&path, "snapshot space grows only once all nodes run this release");
+        } else if (1..STORE_SIZE_MIN).contains(&limit) {
+            draft.places.wrong(&path, too_small());
         }
         let request = SnapshotLimit { volume: name.into(), size: limit, dry_run: false };
         draft.step(Step::OnVolume(name.into(), request.into()));

@@ -203,7 +203,9 @@ fn snapshot_space_that_has_grown_by_itself_fits_the_file_from_before() {
     }
     let both = file("snapshot_space = '300M'\nsnapshot_limit = '1G'");
     assert_eq!(steps(&present, &both, false), "snapshot_space db, snapshot_limit db");
-    assert!(refusal(&present, &file("snapshot_limit = '1M'"), false).contains("\"8MiB\" or more"));
+    assert_eq!(steps(&present, &file("snapshot_limit = '1M'"), false), "snapshot_limit db");
+    let new = "[volume.new]\nsize = '8M'\nsnapshot_limit = '1M'";
+    assert!(refusal(&present, new, false).contains("\"8MiB\" or more"));
     let room = json!({"size_bytes": 1 << 30, "free_bytes": 1 << 30, "promised_bytes": 0});
     present.status.nodes[0].storage =
         serde_json::from_value(json!([{"kind": "dir", "path": "/d", "room": room}])).unwrap();
