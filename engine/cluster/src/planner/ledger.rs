@@ -370,7 +370,7 @@ impl<'a> Ledger<'a> {
             Unfit::Silent => RefusalKind::Unreachable.with(format!("{name} does not answer")),
             Unfit::Unusable(why) => Refusal::failed(format!("{name}: {why}")),
             Unfit::Full => {
-                RefusalKind::NoRoom.with(format!("{name} has too little free room; see `blkrepl status`"))
+                RefusalKind::NoRoom.with(format!("{place} has too little free room; see `blkrepl status`"))
             }
             Unfit::BeyondLimit => {
                 let percent = pool.map_or(0, |pool| self.state.pools.limits_of(pool).overbook_percent);
