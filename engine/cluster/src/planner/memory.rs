@@ -73,6 +73,8 @@ struct Stall {
     unserved: Duration,
     /// Its node was barred for it.
     is_blamed: bool,
+    /// It is still in the in-sync set, as the last member of a volume that nobody serves is.
+    is_member: bool,
     seen: Duration,
     /// The best figures so far. A resync that begins again and again does not beat them.
     most_done: u64,
@@ -85,6 +87,7 @@ impl Stall {
             length: Duration::ZERO,
             unserved: Duration::ZERO,
             is_blamed: false,
+            is_member: false,
             seen: now,
             most_done: 0,
             least_lacking: u64::MAX,
@@ -167,11 +170,14 @@ impl Memory {
             self.forgive_volumes();
         }
         // The last failure of a volume may name a lost replica that is back.
-        for (id, node) in before.keys() {
-            if state.volumes.get(id).is_some_and(|volume| volume.member(*node).is_some())
-                && facts.volumes.get(id).is_none_or(|it| it.replicas.get(node) == Some(&Condition::InSync))
-            {
-                self.setbacks.remove(&Subject::Volume(*id));
+        let is_member = |id, node| state.volumes.get(&id).is_some_and(|volume| volume.member(node).is_some());
+        for (&(id, node), stall) in &before {
+            let is_back = match facts.volumes.get(&id) {
+                Some(volume) => volume.replicas.get(&node) == Some(&Condition::InSync),
+                None => !stall.is_member,
+            };
+            if is_back && is_member(id, node) {
+                self.setbacks.remove(&Subject::Volume(id));
             }
         }
         let discards = std::mem::take(&mut self.discards);
@@ -201,7 +207,8 @@ impl Memory {
                     _ => old,
                 };
                 let unserved = if volume.is_served { Duration::ZERO } else { old.unserved + passed };
-                self.stalls.insert((id, node), Stall { seen: now, unserved, ..stall });
+                let is_member = is_member(id, node);
+                self.stalls.insert((id, node), Stall { seen: now, unserved, is_member, ..stall });
             }
         }
         self.setbacks.retain(|subject, setback| {

@@ -127,13 +127,14 @@ mod tests {
     /// - a rebalance that took the room which an heir needed;
     /// - a drain and a removal that passed a primary back and forth;
     /// - a rebalance that found more to move when it was done, or foretold a move for which there was no room;
+    /// - a job that tried to move a volume without a primary again and again, and never said so;
     /// - two volumes that failed in turn, and so hid that their job was stuck.
     #[test]
     fn the_seeds_that_once_failed_are_clean() {
         for seed in [
             277, 844, 1669, 2436, 3879, 4435, 7_018_599, 9_503_327, 9_505_238, 9_612_616, 9_702_194,
             9_710_919, 11_004_448, 12_001_949, 12_002_035, 13_000_718, 14_008_592, 14_018_252, 18_002_073,
-            18_002_457, 19_001_765, 19_002_168,
+            18_002_457, 19_001_765, 19_002_168, 19_003_659, 19_005_304,
         ] {
             assert_eq!(run(seed, None).err(), None, "seed {seed}");
         }
