@@ -57,7 +57,7 @@ pub struct JobView {
     /// The node that it drains, empties or removes, while that node exists.
     pub node: Option<String>,
     /// True if it takes that node out of the cluster.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub removes_node: bool,
     /// The node on whose machine its command runs, if the job needs that command.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -73,7 +73,7 @@ pub struct PlaceView {
     pub pool: Option<String>,
     /// Bytes that it takes now, with its snapshot space; `null` if that is not known.
     pub taken_bytes: Option<u64>,
-    /// A file of the running replica was deleted or moved away.
+    /// A file of the running replica was deleted, replaced or truncated.
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub deleted: bool,
 }

@@ -1,11 +1,12 @@
 //! A replica's files: creates, opens, locks, identifies and seals them. Every function here blocks.
 //!
-//! The crate works on a replica that does not run. Once the files are open, the reactor does all I/O on them.
+//! Once the files are open, the reactor does all I/O on them.
 //!
 //! ```text
 //! metadata   writes metadata: new files, superblocks, a full intent map
 //! open       opens, locks and checks existing files; finds a disk whose device name has changed
 //! seal       detects writes by other programs while the node was down
+//! held       detects that a running replica's file was deleted, replaced or truncated
 //! store      the second file or device of a replica, which holds its snapshots
 //! sums       the files of its checksums
 //! reserved   files whose space is reserved in full
@@ -19,6 +20,7 @@ pub mod content;
 pub mod durable;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+mod held;
 mod metadata;
 mod open;
 mod reserved;
@@ -26,6 +28,7 @@ mod seal;
 mod store;
 mod sums;
 
+pub use held::{Harm, HeldFiles};
 pub use metadata::{
     NewReplica, StagedMetadata, adopt, create, create_on_zeroes, fit_data, holds_nothing, mark_for_comparison,
 };

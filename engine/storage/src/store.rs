@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use blkrepl_core::meta::{Area, DataIdentity, Layout};
@@ -18,6 +18,7 @@ use blkrepl_core::types::{CHANGE_SLOT, Geometry, Store};
 use rustix::fs::XattrFlags;
 use thiserror::Error;
 
+use crate::held::HeldFile;
 use crate::open::file::{finish, read_or_zero};
 use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile, VolumePaths};
 use crate::reserved::{create_file, extend, open_locked, reserve};
@@ -117,6 +118,8 @@ pub struct OpenStore {
 pub struct StorePlace {
     backing: Arc<dyn StoreBacking>,
     meta: PathBuf,
+    /// The object, while it is an open file. All clones share this.
+    held: Arc<Mutex<Option<HeldFile>>>,
 }
 
 fn is_device(file: &File) -> io::Result<bool> {
@@ -127,7 +130,17 @@ impl StorePlace {
     /// The usual place for the replica with these paths.
     #[must_use]
     pub fn beside(paths: &VolumePaths) -> Self {
-        Self { backing: Arc::new(StoreFile(default_store_path(paths))), meta: store_meta_path(paths) }
+        let backing = Arc::new(StoreFile(default_store_path(paths)));
+        Self { backing, meta: store_meta_path(paths), held: Arc::default() }
+    }
+
+    pub(crate) fn held(&self) -> Option<HeldFile> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn hold(&self, object: Option<&File>) {
+        let held = object.and_then(|object| HeldFile::of(object, &self.path()));
+        *self.held.lock().unwrap_or_else(PoisonError::into_inner) = held;
     }
 
     /// The path of the object.
@@ -141,6 +154,7 @@ impl StorePlace {
     /// # Errors
     /// The site has no room or holds other data, or a file cannot be written.
     pub fn create(&self, store: Store) -> io::Result<OpenStore> {
+        self.hold(None);
         self.backing.provide(STORE_HEADER_LEN + store.size)?;
         let path = self.backing.path();
         if !fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device()) {
@@ -176,6 +190,7 @@ impl StorePlace {
                 XattrFlags::empty(),
             );
         }
+        self.hold(Some(&object));
         let object = finish(object, &path).map_err(io::Error::other)?;
         Ok(OpenStore { object, meta: finish(meta, &self.meta).map_err(io::Error::other)?, identity })
     }
@@ -190,7 +205,12 @@ impl StorePlace {
         let is_device = is_device(object)?;
         extend(meta, Layout::of_store(geometry, to).file_len())?;
         if !is_device {
-            return extend(object, len).map(|()| true);
+            if content::end_of(object)? < self.held().map_or(0, |held| held.len) {
+                return Err(io::Error::other("something has truncated the file while it was in use"));
+            }
+            extend(object, len)?;
+            self.hold(Some(object));
+            return Ok(true);
         }
         if content::end_of(object)? < len {
             self.backing.provide(len)?;
@@ -206,6 +226,7 @@ impl StorePlace {
     /// # Errors
     /// A file stays.
     pub fn remove(&self) -> io::Result<()> {
+        self.hold(None);
         self.backing.remove()?;
         durable::remove(&self.meta)
     }

@@ -318,7 +318,10 @@ impl Judge<'_> {
             if replica.place.as_ref().is_some_and(|place| place.deleted) {
                 let node = &replica.node;
                 let text =
-                    format!("a file of volume {name} on {node} is gone, so that copy ends when {node} stops");
+                    format!(
+                    "a file of volume {name} on {node} was deleted, replaced or truncated, so that copy ends when \
+                     {node} stops"
+                );
                 let advice = format!(
                     "stop no node, and back up now: `blkrepl backup {name} --to DIR`. If the file was moved, move it \
                      back; otherwise see \"A replica's file was deleted\" in docs/how-to/troubleshooting.md"

@@ -11,7 +11,7 @@ use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
-    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreAway,
+    Expected, HeldFiles, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreAway,
     StoreBacking, StoreNeed, durable,
 };
 
@@ -63,6 +63,11 @@ impl OpenReplica {
         need: StoreNeed,
     ) -> Result<bool, StoreAway> {
         self.volume.attach_store(backing, need)
+    }
+
+    /// Which files are open. Call it after [`Self::attach_store`].
+    pub fn held_files(&self) -> HeldFiles {
+        HeldFiles::of(&self.volume.files)
     }
 
     fn new(

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -23,9 +22,6 @@ pub struct Capacity {
     pub storage: Vec<StorageView>,
     /// Where the replicas lie.
     pub places: Vec<(VolumeId, PlaceView)>,
-    /// The running replicas whose files are shorter than their volumes. Only their own node needs this.
-    #[serde(skip)]
-    pub cut_short: Vec<VolumeId>,
 }
 
 /// A replica, or the snapshot space of a replica, that is to be measured.
@@ -39,10 +35,8 @@ pub struct Occupant {
     pub path: PathBuf,
     /// Its pool.
     pub pool: Option<String>,
-    /// The metadata file of a replica; `None` for snapshot space.
-    pub meta: Option<PathBuf>,
-    /// The replica runs and is in sync, so its file has to exist.
-    pub is_open: bool,
+    /// It is snapshot space.
+    pub is_store: bool,
 }
 
 /// Measures the pools, the node's directory `home`, and the replicas.
@@ -56,15 +50,8 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
     let mut taken = BTreeMap::new();
     let mut promised = BTreeMap::new();
     let mut dirs = vec![home];
-    let mut cut_short = Vec::new();
-    for Occupant { volume, size, path, meta, is_open, .. } in replicas {
+    for Occupant { size, path, .. } in replicas {
         let found = fs::metadata(path).ok();
-        if *is_open
-            && meta.is_some()
-            && found.as_ref().is_some_and(|found| found.is_file() && found.len() < *size)
-        {
-            cut_short.push(*volume);
-        }
         if found.as_ref().is_some_and(|found| found.file_type().is_block_device()) {
             taken.insert(path.as_os_str(), *size);
         } else if let Some(dir) = path.parent()
@@ -111,25 +98,15 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         }
     }
     let stores: BTreeMap<_, _> =
-        replicas.iter().filter(|one| one.meta.is_none()).map(|one| (one.volume, one)).collect();
-    let place = |Occupant { volume, path, pool, meta, is_open, .. }: &Occupant| {
+        replicas.iter().filter(|one| one.is_store).map(|one| (one.volume, one)).collect();
+    let place = |Occupant { volume, path, pool, .. }: &Occupant| {
         let more =
             stores.get(volume).and_then(|store| taken.get(store.path.as_os_str())).copied().unwrap_or(0);
         let taken_bytes = taken.get(path.as_os_str()).map(|own| own.saturating_add(more));
-        let is_gone = |path: &PathBuf| {
-            !taken.contains_key(path.as_os_str())
-                && !blkrepl_storage::names_device(path)
-                && fs::symlink_metadata(path).is_err_and(|why| why.kind() == ErrorKind::NotFound)
-        };
-        let store = stores.get(volume).map(|store| &store.path);
-        let deleted = *is_open && [path].into_iter().chain(meta).chain(store).any(is_gone);
-        (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes, deleted })
+        let path = path.to_string_lossy().into();
+        (*volume, PlaceView { path, pool: pool.clone(), taken_bytes, deleted: false })
     };
-    Capacity {
-        storage,
-        places: replicas.iter().filter(|one| one.meta.is_some()).map(place).collect(),
-        cut_short,
-    }
+    Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
 }
 
 /// A measured pool, without its room if it takes no write.

@@ -5,16 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_api::storage::StorageView;
-use blkrepl_cluster::NodeKind;
+use blkrepl_cluster::{NodeKind, VolumeRecord};
 use blkrepl_cluster::pools::Backing;
+use blkrepl_core::types::VolumeId;
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
 use blkrepl_host::sync::lock;
 use blkrepl_host::task;
-use blkrepl_storage::StoreBacking;
+use blkrepl_storage::{Harm, HeldFiles, StoreBacking};
 use tokio::sync::Notify;
 
-use super::Volumes;
+use super::{SlotPhase, Volumes};
 use super::probes::Probes;
 
 /// Interval between two measurements.
@@ -49,7 +50,7 @@ impl Volumes {
     /// The last measurement.
     pub fn capacity(&self) -> Capacity {
         let places = lock(&self.gauge.last).places.clone();
-        Capacity { storage: self.storage(), places, ..Capacity::default() }
+        Capacity { storage: self.storage(), places }
     }
 
     /// The pools and file systems in the last measurement. A pool whose probe has failed has no room.
@@ -85,32 +86,49 @@ impl Volumes {
                 };
                 let id = volume.id;
                 let size = volume.geometry.size();
-                let is_open = volume.member(config.id).is_some() && this.handle(id).is_some();
-                let meta = Some(this.known_place(volume).place.paths().meta.clone());
-                let replica = Occupant { volume: id, size, path, pool, meta, is_open };
+                let replica = Occupant { volume: id, size, path, pool, is_store: false };
                 let store = volume.geometry.store().map(|store| {
                     let place = this.store_place(&state, volume, Neighbours::default());
                     let pool = if place.is_pooled() { replica.pool.clone() } else { None };
-                    Occupant { volume: id, size: store.size, path: place.path(), pool, meta: None, is_open }
+                    Occupant { volume: id, size: store.size, path: place.path(), pool, is_store: true }
                 });
                 [replica].into_iter().chain(store)
             });
             let mut measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
-            // An operator may have given up the snapshot space meanwhile.
-            let now = this.cluster.state();
-            for (id, place) in measured.places.iter_mut().filter(|(_, place)| place.deleted) {
-                place.deleted =
-                    now.volumes.get(id).map(|it| it.geometry) == state.volumes.get(id).map(|it| it.geometry);
+            let mut truncated = Vec::new();
+            for (id, place) in &mut measured.places {
+                let harm = this.harm(&state.volumes[id]);
+                place.deleted = harm.is_some();
+                if harm == Some(Harm::Truncated) {
+                    truncated.push(*id);
+                }
             }
             *lock(&this.gauge.last) = measured;
+            truncated
         });
-        let _last_result_stays_after_a_panic = measuring.await;
-        // An idle replica reads nothing, and so would stay in sync without its data.
-        for id in std::mem::take(&mut lock(&self.gauge.last).cut_short) {
+        // An idle replica reads nothing, and so would stay in sync without its data. After a panic, the last result
+        // stays.
+        for id in measuring.await.unwrap_or_default() {
             task::spawn(Arc::clone(self).try_files(id, || false));
         }
         self.probe().await;
         self.capacity()
+    }
+
+    /// What another program has done to the files of a replica that runs and is in sync. It blocks.
+    fn harm(&self, volume: &VolumeRecord) -> Option<Harm> {
+        volume.member(self.cluster.config.id)?;
+        let held = self.held_files(volume.id)?;
+        let harm = held.harm(volume.geometry.size())?;
+        // This node may have ended the replica meanwhile, and removed its files.
+        Arc::ptr_eq(&held, &self.held_files(volume.id)?).then_some(harm)
+    }
+
+    fn held_files(&self, volume: VolumeId) -> Option<Arc<HeldFiles>> {
+        match &self.lock().get(&volume)?.phase {
+            SlotPhase::Running(running) => Some(Arc::clone(&running.held)),
+            _ => None,
+        }
     }
 
     /// Measures again and again, until the task is dropped.

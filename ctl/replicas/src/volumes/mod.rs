@@ -54,7 +54,7 @@ use blkrepl_membership::peers::redial::Redial;
 use blkrepl_membership::peers::tls::Trust;
 use blkrepl_membership::setup::COMPARE_FILE;
 use blkrepl_reactor::VolumeHandle;
-use blkrepl_storage::StoreAway;
+use blkrepl_storage::{HeldFiles, StoreAway};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -150,6 +150,7 @@ struct RunningReplica {
     handle: VolumeHandle,
     nature: DiskProperties,
     count: Arc<WriteCount>,
+    held: Arc<HeldFiles>,
     _place: places::Pinned,
     _files: descriptors::Share,
     sessions: Redial,
@@ -443,9 +444,10 @@ impl Volumes {
         let need = store_wait::need_of(record, me.node);
         let starting = task::spawn_blocking(move || {
             let has_lost_snapshots = opened.attach_store(store, need)?;
-            anyhow::Ok((files::start(opened, node, hooks)?, has_lost_snapshots))
+            let held = Arc::new(opened.held_files());
+            anyhow::Ok((files::start(opened, node, hooks)?, held, has_lost_snapshots))
         });
-        let (handle, has_lost_snapshots) =
+        let (handle, held, has_lost_snapshots) =
             starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         if has_lost_snapshots {
             let text = "the snapshot space of the only replica is lost, with all snapshots and bookmarks";
@@ -463,7 +465,7 @@ impl Volumes {
             task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), ticket, from_volume));
         let pump = pump.abort_handle();
         let _place = self.places.pin(id);
-        Ok(RunningReplica { handle, nature, count, _place, _files: files, sessions: redial, pump })
+        Ok(RunningReplica { handle, nature, count, held, _place, _files: files, sessions: redial, pump })
     }
 
     /// Runs `open` on a thread that may block, so that a thousand replicas do not take all such threads.

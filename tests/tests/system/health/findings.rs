@@ -229,13 +229,15 @@ fn deleted_files_are_reported_while_their_content_can_still_be_saved() {
         let reports = |count| {
             wait_for("the findings", LIMIT, || {
                 let said = ask(cluster, "n1", "health")?.text();
-                ensure!(said.matches("is gone, so that copy ends").count() == count, "{said}");
+                ensure!(said.matches("so that copy ends").count() == count, "{said}");
                 Ok(())
             })
         };
-        for node in ["n1", "n2"] {
-            fs::remove_file(cluster.node(node)?.data()?)?;
-        }
+        // As `rsync` does it, which leaves an equal file in the place.
+        let copy = cluster.dir().join("copy");
+        fs::copy(cluster.node("n1")?.data()?, &copy)?;
+        fs::rename(&copy, cluster.node("n1")?.data()?)?;
+        fs::remove_file(cluster.node("n2")?.data()?)?;
         reports(2)?;
         refused(&ask(cluster, "n1", "volume remove-replica vol0 --on n2")?, &["on n1 was deleted"])?;
         for (node, other) in [("n2", "n1"), ("n1", "n2")] {
