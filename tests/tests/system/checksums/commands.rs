@@ -122,6 +122,7 @@ fn a_block_without_a_good_copy_is_an_error_everywhere_until_it_is_overwritten_or
             &cluster.cli("n3", &["health"])?.text(),
             &["no good copy of 2 blocks, from offset 20480"],
         )?;
+        expect_words(&cluster.cli("n3", &["why", "vol0"])?.text(), &["but it has no good copy of 2 blocks"])?;
         expect_words(
             &run(cluster, "n2", "volume set vol0 --checksums off", 1)?,
             &["no good copy of 2 blocks"],

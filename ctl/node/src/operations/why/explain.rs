@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blkrepl_api::checksums::blocks;
 use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::text;
@@ -188,6 +189,7 @@ impl Case {
         let mut reason = verdict.unwrap_or_else(|why| why.text);
         let name = &volume.name;
         let status = self.own(volume, node).and_then(|own| own.status.as_ref());
+        let bad = status.and_then(|status| status.checksums.as_ref()).map_or(0, |sums| sums.bad);
         match promote {
             _ if self.scene.state.has_lost_file(volume.id, node) => {
                 reason +=
@@ -195,6 +197,9 @@ impl Case {
             }
             PromoteWord::Works if self.copies_differ(volume) => {
                 reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
+            }
+            PromoteWord::Works if bad > 0 => {
+                reason += &format!("; but it has no good copy of {}, see `blkrepl health`", blocks(bad));
             }
             PromoteWord::Works => reason += &format!("; `blkrepl promote {name}` there loses nothing"),
             PromoteWord::NeedsForce if self.own(volume, node).is_some_and(OwnReplica::is_blank) => {
