@@ -84,10 +84,30 @@ fn condition(volume: &VolumeView, replica: &ReplicaView, answers: bool) -> Condi
         // The primary of an idle volume notices the death of a member only after some seconds.
         ReplicaState::InSync | ReplicaState::Disconnected if !answers => Condition::Away,
         ReplicaState::InSync if volume.in_sync.contains(&replica.node) => Condition::InSync,
-        _ if replica.resync_waits.as_ref().is_some_and(|waits| waits.ahead.is_some()) => Condition::Queued,
+        // A resync over a link that keeps breaking asks for its turn again and again, with none ahead of it.
+        _ if replica.resync_waits.as_ref().is_some_and(|waits| waits.ahead > Some(0)) => Condition::Queued,
         _ => {
             let done = replica.resync.map(|it| it.done_bytes).or(replica.growth.map(|it| it.done_bytes));
             Condition::Behind { done: done.unwrap_or(0), lacks: replica.dirty_bytes }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::fixture::sample;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_resync_behind_another_one_is_excused() {
+        let volume = sample();
+        let of = |ahead: u64| {
+            let resync_waits = serde_json::from_value(json!({"reason": "it is queued", "ahead": ahead})).unwrap();
+            let replica = ReplicaView { state: ReplicaState::Resyncing, resync_waits, ..volume.replicas[1].clone() };
+            condition(&volume, &replica, true)
+        };
+        assert!(matches!([of(1), of(0)], [Condition::Queued, Condition::Behind { .. }]));
     }
 }
