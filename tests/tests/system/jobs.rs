@@ -197,7 +197,11 @@ fn jobs_that_take_a_node_out_outlive_their_commands_and_the_leader() {
         })?;
         must(fleet, "n3", "node undrain n2")?;
         ensure!(last_job(fleet)?["state"] == "cancelled", "n2 is still being removed");
-        interrupt(fleet, "node replace n2 --by n4", Signal::HUP)?;
+        wait_for("the move to be given up", FAILOVER_LIMIT, || {
+            ensure!(fleet.status("n3")?.volume("db")?.replicas.len() == 2);
+            Ok(())
+        })?;
+        interrupt(fleet, "node replace n2 --by n4 --as-file", Signal::HUP)?;
         outlive(fleet, "node replace n2 --by n4", |fleet| fleet.serve("n4"))?;
         lies_on(fleet, "db", &["n1", "n4"])?;
         fleet.end("n2", Signal::KILL)?;

@@ -317,8 +317,7 @@ impl Judge<'_> {
         for replica in &volume.replicas {
             if replica.place.as_ref().is_some_and(|place| place.deleted) {
                 let node = &replica.node;
-                let text =
-                    format!(
+                let text = format!(
                     "a file of volume {name} on {node} was deleted, replaced or truncated, so that copy ends when \
                      {node} stops"
                 );

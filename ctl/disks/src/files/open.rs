@@ -11,8 +11,8 @@ use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
-    Expected, HeldFiles, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreAway,
-    StoreBacking, StoreNeed, durable,
+    Expected, HeldFiles, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata,
+    StoreAway, StoreBacking, StoreNeed, durable,
 };
 
 use super::check::{check_present, foreign_content};

@@ -185,17 +185,6 @@ pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refu
     let mut cancelled = String::from_iter(
         jobs.iter().map(|job| format!(". Job {}, `{}`, is cancelled", job.id, job.order.command)),
     );
-    let moving = state.volumes.values().filter_map(|volume| Some((volume, volume.relocation?)));
-    let moving = Vec::from_iter(moving.filter(|(_, relocation)| relocation.from == id));
-    if let Some((first, relocation)) = moving.first() {
-        cancelled += &format!(
-            ". But {name} still loses its replicas of {}, which are being moved. To keep one, give its move up: \
-             `blkrepl volume remove-replica {} --on {}`",
-            listed(&Vec::from_iter(moving.iter().map(|(volume, _)| &volume.name))),
-            first.name,
-            state.node_label(relocation.to)
-        );
-    }
     if !state.does_full_part(id) || !jobs.is_empty() {
         runner.cluster.submit(ClusterOp::SetDuty { node: id, duty: None }).await?;
         runner
@@ -203,10 +192,26 @@ pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refu
             .record(None, NewEvent::new(EventKind::NodeUndrained, format!("{name} may serve volumes again")));
     }
     runner.cluster.check_current().await?;
+    cancelled += &lasting_moves(&runner.cluster.state(), id);
     if state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness) {
         return Ok(Done::of_cluster(format!(
             "{name} is not drained; as a witness, it serves no volumes{cancelled}"
         )));
     }
     Ok(Done::of_cluster(format!("{name} may serve volumes again; `blkrepl move` gives it one{cancelled}")))
+}
+
+/// A sentence about the replicas that still leave an undrained node, with a full stop before it; or nothing.
+fn lasting_moves(state: &ClusterState, id: NodeId) -> String {
+    let moving = state.volumes.values().filter_map(|volume| Some((volume, volume.relocation?)));
+    let moving = Vec::from_iter(moving.filter(|(_, it)| it.from == id && !it.is_called_off));
+    let Some((first, relocation)) = moving.first() else { return String::new() };
+    format!(
+        ". But {} still loses its replicas of {}, which are being moved. To keep one, give its move up: \
+         `blkrepl volume remove-replica {} --on {}`",
+        state.node_label(id),
+        listed(&Vec::from_iter(moving.iter().map(|(volume, _)| &volume.name))),
+        first.name,
+        state.node_label(relocation.to)
+    )
 }

@@ -104,8 +104,10 @@ mod tests {
     fn only_a_resync_behind_another_one_is_excused() {
         let volume = sample();
         let of = |ahead: u64| {
-            let resync_waits = serde_json::from_value(json!({"reason": "it is queued", "ahead": ahead})).unwrap();
-            let replica = ReplicaView { state: ReplicaState::Resyncing, resync_waits, ..volume.replicas[1].clone() };
+            let resync_waits =
+                serde_json::from_value(json!({"reason": "it is queued", "ahead": ahead})).unwrap();
+            let replica =
+                ReplicaView { state: ReplicaState::Resyncing, resync_waits, ..volume.replicas[1].clone() };
             condition(&volume, &replica, true)
         };
         assert!(matches!([of(1), of(0)], [Condition::Queued, Condition::Behind { .. }]));

@@ -51,7 +51,7 @@ pub(crate) async fn cancel(runner: &JobRunner, request: &JobCancel) -> Result<Do
         return Err(RefusalKind::NotFound.with(format!("job {id} has ended already; see `blkrepl job list`")));
     }
     let mut text = format!("job {id} is cancelled");
-    let moves = state.volumes.values().filter(|volume| volume.relocation.is_some()).count();
+    let moves = state.moves_left_by(&job.order.task).len();
     match &job.order.task {
         Task::Clone(id) => {
             if let Some(volume) = state.volumes.get(id).filter(|volume| volume.unfinished().is_some()) {
@@ -67,11 +67,17 @@ pub(crate) async fn cancel(runner: &JobRunner, request: &JobCancel) -> Result<Do
                 text += &format!(". Its snapshot {} stays: {why}", snapshot.name);
             }
         }
-        Task::Drain(_) => {}
-        _ if moves > 0 => {
-            text += &format!("; the moves of replicas that have begun ({moves}) end by themselves")
+        _ if moves == 0 => {}
+        // Whoever types Ctrl-C may only want the terminal back, and must not lose hours of copying.
+        _ if request.own => {
+            text += &format!(
+                "; the moves of replicas that have begun ({moves}) go on, unless you type `blkrepl job cancel {id}`"
+            );
         }
-        _ => {}
+        _ => {
+            cluster.submit(ClusterOp::Job(JobOp::CallOff(id))).await?;
+            text += &format!("; the moves of replicas that have begun ({moves}) are given up");
+        }
     }
     if let Some(node) = job.order.task.node().filter(|node| !state.does_full_part(*node)) {
         text += &format!("; {0} serves nothing new until `blkrepl node undrain {0}`", state.node_label(node));

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_api::storage::StorageView;
-use blkrepl_cluster::{NodeKind, VolumeRecord};
 use blkrepl_cluster::pools::Backing;
+use blkrepl_cluster::{NodeKind, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
@@ -15,8 +15,8 @@ use blkrepl_host::task;
 use blkrepl_storage::{Harm, HeldFiles, StoreBacking};
 use tokio::sync::Notify;
 
-use super::{SlotPhase, Volumes};
 use super::probes::Probes;
+use super::{SlotPhase, Volumes};
 
 /// Interval between two measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);

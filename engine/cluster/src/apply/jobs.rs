@@ -28,9 +28,14 @@ pub(super) fn apply(state: &mut ClusterState, op: JobOp) -> Result<(), Refused> 
         JobOp::End(id, end) => {
             if end == End::Done {
                 note_emptied_pools(state, id);
-                correct_failed_import(state, id);
+                correct_import(state, id);
             }
             state.jobs.end(|job| job.id == id, &end);
+        }
+        JobOp::CallOff(id) => {
+            if let Some(Job { order, end: Some(End::Cancelled(_)), .. }) = state.jobs.get(id).cloned() {
+                call_off(state, &order.task);
+            }
         }
         JobOp::Close(node) => {
             check_node(state, node)?;
@@ -49,11 +54,19 @@ fn find_running(state: &mut ClusterState, id: u64) -> Option<&mut Job> {
     state.jobs.all.iter_mut().find(|job| job.id == id && job.end.is_none())
 }
 
-/// The leader has taken the command of an import for dead, and yet that command has finished. The record must not
-/// advise repeating it.
-fn correct_failed_import(state: &mut ClusterState, id: u64) {
+fn call_off(state: &mut ClusterState, task: &Task) {
+    for id in state.moves_left_by(task) {
+        if let Some(relocation) = state.volumes.get_mut(&id).and_then(|volume| volume.relocation.as_mut()) {
+            relocation.is_called_off = true;
+        }
+    }
+}
+
+/// The command of an import has finished, although the leader had taken it for dead, or before it could learn of a
+/// cancellation. The record must not say that the volumes are as they were.
+fn correct_import(state: &mut ClusterState, id: u64) {
     let is_meant = |job: &&mut Job| job.id == id && job.order.task.import().is_some();
-    if let Some(Job { end: Some(end @ End::Failed(_)), .. }) = state.jobs.all.iter_mut().find(is_meant) {
+    if let Some(Job { end: Some(end), .. }) = state.jobs.all.iter_mut().find(is_meant) {
         *end = End::Done;
     }
 }
@@ -132,11 +145,15 @@ fn has_same_aim(one: &Task, other: &Task) -> bool {
 
 /// An operator has undrained a node, and so no longer wants it to serve nothing or to leave.
 pub(super) fn follow_undrain(state: &mut ClusterState, node: NodeId) {
-    state.jobs.emptied.remove(&node);
+    let was_emptied = state.jobs.emptied.remove(&node);
+    let was_leaving = state.jobs.ended_by_undrain(node).any(|job| job.order.task.empties(node, None));
     state.jobs.forget_drain(node);
     let end = End::Cancelled(format!("because {} was undrained", state.node_label(node)));
     let ids = Vec::from_iter(state.jobs.ended_by_undrain(node).map(|job| job.id));
     state.jobs.end(|job| ids.contains(&job.id), &end);
+    if was_emptied || was_leaving {
+        call_off(state, &Task::EmptyNode { node, into: None });
+    }
 }
 
 /// A node is about to be removed. Its jobs end in the same commit, because the leader may be that node.

@@ -75,7 +75,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: PlacementOp) 
             }
             let add = PoolOp::AddReplica { volume, expected_epoch, node: to, location, instead_of: None };
             let epoch = pools::apply(state, index, to, add)?;
-            find(state, volume)?.relocation = Some(Relocation { from, to });
+            find(state, volume)?.relocation = Some(Relocation { from, to, is_called_off: false });
             Ok(epoch)
         }
     }

@@ -12,7 +12,7 @@ use super::verdict::Verdict;
 use crate::command::ClusterOp;
 use crate::listing::listed;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::state::jobs::{Heir, Removal};
+use crate::state::jobs::{Awaited, Heir, Removal};
 use crate::state::{ClusterState, Duty, VolumeRecord};
 
 /// Why a drain cannot end: only the drained node can serve these volumes. `outcome` says what follows from that.
@@ -152,6 +152,15 @@ impl Round<'_> {
         let verdict = match self.sum_up(&stands) {
             Some(Verdict::Held(_)) | None if stands.len() + 1 < left => {
                 Verdict::Awaits("waits for the copies of other volumes".into(), None)
+            }
+            Some(Verdict::Awaits(text, awaited @ Some(Awaited::Replica(_, on))))
+                if removal.heir.as_ref().is_some_and(|heir| heir.node == on)
+                    && !self.facts.answering.contains(&on) =>
+            {
+                Verdict::Awaits(
+                    format!("{text}, or repeat the command with another node after --by"),
+                    awaited,
+                )
             }
             Some(verdict) => verdict,
             None => self.leave(job, removal),

@@ -324,7 +324,7 @@ impl Round<'_> {
             matches!(purpose, Purpose::Move(_))
                 && self.removal_of(*node).is_none()
                 && volume.member(*node).is_some()
-                && doomed(state).all(|doomed| doomed != (volume.id, *node))
+                && !state.has_lost_file(volume.id, *node)
         });
         let looks = Stand::Acts(format!("volume {} looks for a place", volume.name));
         if !self.may_step(volume) {
@@ -361,7 +361,7 @@ impl Round<'_> {
         let discards =
             self.removal_of(from).is_some_and(|removal| removal.is_lost || removal.discards_differing);
         let is_needless = is_rebuild && self.well(volume, &[to]) >= copies;
-        if self.would_strand(volume, replacement) {
+        if self.is_unwanted(volume, replacement) {
             return self.remove(volume, to, true);
         }
         if volume.member(to).is_none() {
@@ -407,17 +407,21 @@ impl Round<'_> {
         }
     }
 
-    /// True if a move would leave the volume only on drained nodes. The node of the new replica was drained after the
-    /// move had begun, and its operator takes it to be safe to stop. A node that a command has named is what was asked
-    /// for.
-    fn would_strand(&self, volume: &VolumeRecord, Replacement { from, to, is_rebuild }: Replacement) -> bool {
+    /// True if a move can be given up, and an operator has called it off, or it would leave the volume only on drained
+    /// nodes. The node of the new replica was then drained after the move had begun, and its operator takes it to be
+    /// safe to stop. A node that a command has named is what was asked for.
+    fn is_unwanted(&self, volume: &VolumeRecord, Replacement { from, to, is_rebuild }: Replacement) -> bool {
+        let state = self.state;
+        let is_called_off =
+            volume.relocation.is_some_and(|it| it.is_called_off && !state.has_to_move(volume, from));
         let is_named = self.removal_of(from).is_some_and(|removal| removal.heir.is_some());
+        let would_strand =
+            !is_named && volume.nodes().all(|node| node == from || !state.does_full_part(node));
         !is_rebuild
-            && !is_named
+            && (is_called_off || would_strand)
             && self.is_well(volume, from)
             && (volume.member(to).is_none() || self.may_lose(volume, to))
             && volume.primary.is_some_and(|primary| primary.node != to)
-            && volume.nodes().all(|node| node == from || !self.state.does_full_part(node))
     }
 
     /// True if an operator has named another node for the replica, after its copy had begun. A rebuild goes on while

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use super::ClusterState;
 use super::pools::Location;
+use super::{ClusterState, VolumeRecord};
 use crate::refusal::Refusal;
 use crate::refused::Refused;
 use crate::shared::Shared;
@@ -409,6 +409,28 @@ impl ClusterState {
         self.check_open(node, location.and_then(Location::pool))
     }
 
+    /// True if the replica on `node` has to move whatever else is called off: it is out of sync, its file is lost, or
+    /// a job that runs empties its place.
+    pub(crate) fn has_to_move(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        volume.member(node).is_none()
+            || self.has_lost_file(volume.id, node)
+            || self.jobs.running().any(|job| job.order.task.empties(node, self.pool_of(volume, node)))
+    }
+
+    /// The volumes whose moves only a job with this task has wanted. That job has ended.
+    #[must_use]
+    pub fn moves_left_by(&self, task: &Task) -> Vec<VolumeId> {
+        let rebalances = |task: &Task| *task == Task::Rebalance { only_primaries: false };
+        let takes_all = rebalances(task) && !self.jobs.running().any(|job| rebalances(&job.order.task));
+        let is_left = |volume: &&VolumeRecord| {
+            volume.relocation.is_some_and(|it| {
+                (takes_all || task.empties(it.from, self.pool_of(volume, it.from)))
+                    && !self.has_to_move(volume, it.from)
+            })
+        };
+        self.volumes.values().filter(is_left).map(|volume| volume.id).collect()
+    }
+
     /// The pools that count as [emptied](Jobs::emptied_pools) when a job with this task is done.
     #[must_use]
     pub fn pools_emptied_by(&self, task: &Task) -> BTreeSet<(NodeId, String)> {
@@ -442,6 +464,8 @@ pub enum JobOp {
     Beat(u64, Box<Progress>),
     /// Ends a job, and starts the services that it has stopped. Has no effect on a job that has ended.
     End(u64, End),
+    /// Calls off the [moves that a cancelled job has left](ClusterState::moves_left_by).
+    CallOff(u64),
     /// Drains a node, and keeps new replicas away from it.
     Close(NodeId),
     /// Replaces [`Jobs::outages`].

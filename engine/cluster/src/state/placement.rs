@@ -71,6 +71,9 @@ pub struct Relocation {
     pub from: NodeId,
     /// The node of the new replica.
     pub to: NodeId,
+    /// An operator no longer wants the move. So the new replica goes instead, as long as the old one is sound.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_called_off: bool,
 }
 
 impl ClusterState {

@@ -158,6 +158,10 @@ impl World {
             18 => {
                 let id = self.rng.between(0, self.state.jobs.last_id);
                 self.commit(ClusterOp::Job(JobOp::End(id, End::Cancelled("by an operator".into()))));
+                // Ctrl-C leaves the moves alone. This draws no number, so that the seeds on record keep their course.
+                if self.now.as_secs().is_multiple_of(2) {
+                    self.commit(ClusterOp::Job(JobOp::CallOff(id)));
+                }
             }
             19 if self.rng.chance(200) => self.allow_overbooking(),
             _ => {}

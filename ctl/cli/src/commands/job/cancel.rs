@@ -8,8 +8,8 @@ use crate::run::Invocation;
 
 /// Cancel a job.
 ///
-/// What the job has done stays, and the moves of replicas that have begun end by themselves. A drained node stays
-/// drained.
+/// What the job has done stays. The moves of replicas that have begun are given up, also if Ctrl-C has cancelled the
+/// job before. A drained node stays drained.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Cancel job 2", "blkrepl job cancel 2"),

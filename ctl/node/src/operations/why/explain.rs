@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blkrepl_api::checksums::blocks;
 use blkrepl_api::Refusal;
+use blkrepl_api::checksums::blocks;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::why::{CandidateView, OutcomeView, PromoteWord, ServiceOutcome, WhyView};

@@ -68,6 +68,15 @@ fn the_service_of_a_killed_command_starts_again_and_that_of_a_running_one_does_n
 }
 
 #[test]
+fn a_restore_that_a_cancellation_has_come_too_late_for_is_done() {
+    let mut b = with_service();
+    b.begin(restore());
+    b.c.must(ClusterOp::Job(JobOp::End(1, End::Cancelled("by root".into()))));
+    b.c.must(ClusterOp::Job(JobOp::End(1, End::Done)));
+    assert_eq!(b.end_of(1), Some(&End::Done));
+}
+
+#[test]
 fn the_job_of_a_silent_command_is_stuck_while_that_command_holds_its_volume() {
     let mut b = with_service();
     b.begin(restore());

@@ -424,6 +424,46 @@ fn the_last_step_of_a_cancelled_removal_does_not_remove_the_node() {
 }
 
 #[test]
+fn the_moves_of_a_cancelled_job_are_given_up_on_request_unless_they_are_needed() {
+    let empty = || Task::EmptyNode { node: node(1), into: None };
+    let call_off: fn(&mut Bench) = |b| b.c.must(ClusterOp::Job(JobOp::CallOff(1)));
+    let undrain: fn(&mut Bench) = |b| b.c.must(ClusterOp::SetDuty { node: node(1), duty: None });
+    let nothing: fn(&mut Bench) = |_| {};
+    let repeat: fn(&mut Bench) = |b| b.begin(Task::EmptyNode { node: node(1), into: None });
+    let lose: fn(&mut Bench) = |b| drop(b.ill.insert(node(1), Condition::Away));
+    for (first, second, members) in [
+        (nothing, nothing, [0, 2]),
+        (call_off, nothing, [0, 1]),
+        (undrain, nothing, [0, 1]),
+        (call_off, repeat, [0, 2]),
+        (call_off, lose, [0, 2]),
+    ] {
+        let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+        b.ill.insert(node(2), Condition::Queued);
+        b.begin(empty());
+        b.run(5);
+        b.c.must(ClusterOp::Job(JobOp::End(1, End::Cancelled("by root".into()))));
+        first(&mut b);
+        second(&mut b);
+        b.run(5);
+        b.ill.remove(&node(2));
+        b.run(10);
+        assert_eq!((b.members(), b.volume().replicas.len(), b.added.len()), (members.to_vec(), 2, 1));
+    }
+}
+
+#[test]
+fn a_job_whose_heir_is_silent_names_both_ways_out() {
+    let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+    let heir = Some(Heir { node: node(2), as_file: false, pool: None, disks: Vec::new() });
+    b.ill.insert(node(2), Condition::Away);
+    b.begin(Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir }));
+    b.run(5);
+    let text = &b.c.state.jobs.all[0].progress.text;
+    assert!(text.ends_with("start it, or repeat the command with another node after --by"), "{text}");
+}
+
+#[test]
 fn a_second_outage_gets_the_full_time() {
     let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
     b.restore_after(60);
