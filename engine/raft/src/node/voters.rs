@@ -160,9 +160,11 @@ fn wanted_voters(
         (!seen.answers, fails_alone(node), !seen.leads, !is_witness(node), !votes(node), node.id)
     });
     able.iter().find(|node| !state.only_votes(node.id))?;
-    // If the group shrinks, a node that has just died gives its vote up first. A sole voter is not chosen so fast.
+    // A node that has just died is the last to get a vote, and the first to give its vote up if the group shrinks. A
+    // sole voter is not chosen so fast.
     let shrinks = (2..voters.len()).contains(&count);
-    let is_gone = |node: NodeId| !seen(node).answers || shrinks && !seen(node).is_here;
+    let is_at_stake = |node: NodeId| shrinks || !voters.contains(&node.0);
+    let is_gone = |node: NodeId| !seen(node).answers || is_at_stake(node) && !seen(node).is_here;
     let mut wanted = BTreeSet::new();
     while wanted.len() < count {
         let left = able.iter().map(|node| node.id).filter(|node| !wanted.contains(&node.0));
@@ -255,6 +257,7 @@ mod tests {
         let mut five = state(5);
         five.duties.insert(NodeId(5), Duty::Leaving);
         assert_eq!(wanted(&five, &[1, 2, 3, 4, 5]), [1, 3, 4]);
+        assert_eq!(wanted(&five, &[1, 3, 5]), [1, 3, 4], "it gets no vote that becomes free");
     }
 
     #[test]
