@@ -126,12 +126,14 @@ impl Cluster {
         }
     }
 
-    /// As [`Self::why_outdated`], for a reader: gives no advice, and probes no voter if the leader has answered.
+    /// As [`Self::why_outdated`], for a reader: gives no advice, and probes no voter if the leader has answered and
+    /// this node has a lease. A leader that is cut off still answers, until the last lease that it has granted is over.
     pub async fn why_behind(&self) -> Option<String> {
-        if let Ok(None) = self.catch_up().await {
-            return None;
+        match self.catch_up().await {
+            Ok(None) if self.has_lease() => None,
+            Ok(None) => self.missing_quorum().await,
+            _ => Some(self.missing_quorum().await.unwrap_or_else(|| "it has not heard from a leader".into())),
         }
-        Some(self.missing_quorum().await.unwrap_or_else(|| "it has not heard from a leader".into()))
     }
 
     /// This node, if it has joined a cluster that has not sent it the cluster state yet. The leader opens the

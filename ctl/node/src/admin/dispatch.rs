@@ -68,16 +68,17 @@ impl AdminApi for Dispatcher {
     fn name_volumes(&self, mut request: Request) -> NamingFuture {
         let dispatcher = self.clone();
         Box::pin(async move {
-            let state = dispatcher.cluster.state();
-            let mut has_ids = false;
-            let mut has_unknown = false;
+            let mut ids = Vec::new();
             request.replace_ids(|id| {
-                has_ids = true;
-                has_unknown |= !state.volumes.contains_key(&id);
+                ids.push(id);
                 None
             });
+            let is_unknown = |id| !dispatcher.cluster.state().volumes.contains_key(id);
             // This node may not know of the volume yet. If it cannot catch up, `dispatch` says so.
-            if has_ids && check_answerable(&dispatcher, &request).await.is_ok() && has_unknown {
+            if !ids.is_empty()
+                && check_answerable(&dispatcher, &request).await.is_ok()
+                && ids.iter().any(is_unknown)
+            {
                 let _is_checked_again = dispatcher.cluster.catch_up().await;
             }
             let meant = Meant::by(&mut request, &dispatcher.cluster.state());
@@ -105,13 +106,15 @@ async fn answer(dispatcher: &Dispatcher, request: Request) -> Reply {
     };
     // A change has caught up before it began.
     let is_read = request.policy() != Policy::Change;
-    if is_read && let Some(reason) = cluster.why_behind().await {
-        return why.when_cut_off(&reason).into();
-    }
-    match cluster.check_current().await {
-        Err(cut_off) => why.when_cut_off(&cut_off.text).into(),
-        Ok(()) if is_read && cluster.state().applied != applied => dispatch(dispatcher, &request).await,
-        Ok(()) => why.into(),
+    let doubt = if is_read {
+        cluster.why_behind().await
+    } else {
+        cluster.check_current().await.err().map(|cut_off| cut_off.text)
+    };
+    match doubt {
+        Some(reason) => why.when_cut_off(&reason).into(),
+        None if is_read && cluster.state().applied != applied => dispatch(dispatcher, &request).await,
+        None => why.into(),
     }
 }
 
