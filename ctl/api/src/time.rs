@@ -88,11 +88,13 @@ pub fn parse_interval(text: &str, bare_min: u64) -> Result<u64, Refusal> {
 pub fn interval(bare_min: u64) -> impl Fn(&str) -> Result<u64, Refusal> + Clone {
     move |text| match parse_interval(text, bare_min)? {
         seconds if EVERY_S.contains(&seconds) => Ok(seconds),
-        _ => {
-            let [least, most] = [*EVERY_S.start(), *EVERY_S.end()].map(exact_span);
-            Err(Refusal::invalid(format!("give a time from {least} to {most}")))
-        }
+        _ => Err(Refusal::invalid(ask_for_time(&EVERY_S))),
     }
+}
+
+/// What to say about a time that lies outside this range of seconds.
+pub(crate) fn ask_for_time(range: &RangeInclusive<u64>) -> String {
+    format!("give a time from {} to {}", exact_span(*range.start()), exact_span(*range.end()))
 }
 
 fn needs_unit() -> Refusal {

@@ -13,7 +13,7 @@ use crate::checksums::{parse_switch, switch_word};
 use crate::keywords::is_off;
 use crate::refusal::Refusal;
 use crate::size::{bytes, exact_size, parse_size_up_to};
-use crate::time::{exact_span, millis, seconds};
+use crate::time::{ask_for_time, millis, seconds};
 
 /// How a value is read and written.
 pub(super) trait Kind: 'static {
@@ -149,10 +149,7 @@ pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
     let has_unit = text.trim().parse::<u64>().is_err();
     match seconds(RESTORE_AFTER_S)(text) {
         Ok(seconds) if has_unit => Ok(seconds),
-        _ => {
-            let [least, most] = [*RESTORE_AFTER_S.start(), *RESTORE_AFTER_S.end()].map(exact_span);
-            Err(Refusal::invalid(format!("give a time from {least} to {most}, such as 30m, or never")))
-        }
+        _ => Err(Refusal::invalid(format!("{}, such as 30m, or never", ask_for_time(&RESTORE_AFTER_S)))),
     }
 }
 
