@@ -321,10 +321,14 @@ impl Judge<'_> {
                     "a file of volume {name} on {node} was deleted, replaced or truncated, so that copy ends when \
                      {node} stops"
                 );
-                let advice = format!(
-                    "stop no node, and back up now: `blkrepl backup {name} --to DIR`. If the file was moved, move it \
-                     back; otherwise see \"A replica's file was deleted\" in docs/how-to/troubleshooting.md"
-                );
+                let remedy = match &volume.relocation {
+                    Some([from, to]) if from == node => format!("The cluster is moving that replica to {to}"),
+                    _ => "If the file was moved, move it back; otherwise see \"A replica's file was deleted\" in \
+                          docs/how-to/troubleshooting.md"
+                        .into(),
+                };
+                let advice =
+                    format!("stop no node, and back up now: `blkrepl backup {name} --to DIR`. {remedy}");
                 self.add(K::FileDeleted, name, text, advice).node = Some(node.clone());
             }
             if let Some((kind, text, advice)) = super::checksums::of_disk(name, replica) {

@@ -47,6 +47,17 @@ fn a_volume_that_a_job_fills_is_unfinished_only_when_that_job_is_stuck() {
 }
 
 #[test]
+fn an_operator_need_not_repair_a_deleted_file_whose_replica_is_being_moved() {
+    let mut status = samples::with(Some(FindingKind::FileDeleted));
+    for (from, remedy) in [("n1", "troubleshooting.md"), ("n2", "is moving that replica to n3")] {
+        status.volumes[0].relocation = Some([from.into(), "n3".into()]);
+        let findings = judge(&status, None, Vec::new()).findings;
+        let advice = &findings.iter().find(|finding| finding.is(FindingKind::FileDeleted)).unwrap().advice;
+        assert!(advice.starts_with("stop no node") && advice.ends_with(remedy), "{advice}");
+    }
+}
+
+#[test]
 fn an_accepted_risk_is_shown_but_does_not_count_and_covers_no_other_subject() {
     let mut status = crate::fixture::cluster(2);
     status.volumes.iter_mut().for_each(|volume| volume.replicas.truncate(1));
