@@ -217,7 +217,7 @@ impl Handler<calls::ClaimRoom> for Operations {
             return Err(RefusalKind::NoRoom.with(format!(
                 "volume {volume} brings {} to {}, where {} has room for {}: {} are free, {} are claimed by other \
                  copies, and {} stay free for the volumes there. Free some room, or choose another pool or node; for a \
-                 new volume, --copies does that",
+                 new volume, --pool and --copies do that",
                 bytes(wanted),
                 self.config.name,
                 storage.label(),

@@ -195,11 +195,11 @@ impl Case {
                 reason +=
                     "; BUT ITS FILE WAS DELETED, so this copy ends when the node stops; see `blkrepl health`";
             }
-            PromoteWord::Works if self.copies_differ(volume) => {
-                reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
-            }
             PromoteWord::Works if bad > 0 => {
                 reason += &format!("; but it has no good copy of {}, see `blkrepl health`", blocks(bad));
+            }
+            PromoteWord::Works if self.copies_differ(volume) => {
+                reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
             }
             PromoteWord::Works => reason += &format!("; `blkrepl promote {name}` there loses nothing"),
             PromoteWord::NeedsForce if self.own(volume, node).is_some_and(OwnReplica::is_blank) => {
