@@ -201,8 +201,11 @@ fn jobs_that_take_a_node_out_outlive_their_commands_and_the_leader() {
             ensure!(fleet.status("n3")?.volume("db")?.replicas.len() == 2);
             Ok(())
         })?;
-        interrupt(fleet, "node replace n2 --by n4 --as-file", Signal::HUP)?;
-        outlive(fleet, "node replace n2 --by n4", |fleet| fleet.serve("n4"))?;
+        // For two seconds, n3 takes this command for the killed one, and tells it of the cancellation.
+        wait_for("a new job", FAILOVER_LIMIT, || {
+            interrupt(fleet, "node replace n2 --by n4 --as-file", Signal::HUP)
+        })?;
+        outlive(fleet, "node replace n2 --by n4 --as-file", |fleet| fleet.serve("n4"))?;
         lies_on(fleet, "db", &["n1", "n4"])?;
         fleet.end("n2", Signal::KILL)?;
         outrun(fleet, "node remove n1", &json!({"op": "node_remove", "node": "n1"}))?;

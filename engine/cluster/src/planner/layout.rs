@@ -222,7 +222,8 @@ impl<'a> Layout<'a> {
     }
 
     /// Moves replicas out of a nearly full place, the one with most data first, to places that stay roomy. The shares
-    /// do not show such a place if other files fill it. A replica leaves a node only once for this, so that planning ends.
+    /// do not show such a place if other files fill it. A replica leaves a node only once for this, so that planning
+    /// ends.
     fn relieve(
         &mut self,
         from: &Place,
