@@ -42,6 +42,8 @@ pub const SECTOR: usize = 512;
 pub struct Sickness {
     /// Reads fail.
     pub reads: bool,
+    /// Reads of the byte at this offset fail.
+    pub bad_byte: Option<u64>,
     /// Writes, zeroes and trims fail.
     pub writes: bool,
     /// Flushes fail.

@@ -167,8 +167,9 @@ impl Request {
     /// The error that a sick disk answers.
     fn failure(&self, sickness: &Sickness) -> Option<u32> {
         let fua = self.flags & FLAG_FUA != 0;
+        let covers = |at: u64| at.checked_sub(self.offset).is_some_and(|within| within < self.len.into());
         let fails = match self.kind {
-            CMD_READ => sickness.reads,
+            CMD_READ => sickness.reads || sickness.bad_byte.is_some_and(covers),
             CMD_FLUSH => sickness.flushes,
             _ => sickness.writes || (fua && sickness.flushes),
         };

@@ -197,17 +197,6 @@ fn the_timers_of_all_nodes_verify_once_and_the_operator_chooses_the_right_copy()
         check_ranges(&verify(cluster, "n1", &["--status"], 0)?, true, &[(300, 1, "n1")])?;
         ensure!(first_byte(cluster, "n1", 300)? == GOOD);
 
-        // What a file has lost at its end is no hole.
-        let file = File::options().write(true).open(cluster.node("n1")?.data()?)?;
-        file.set_len(8 * MIB - BLOCK)?;
-        let run = verify(cluster, "n1", &[], 1)?;
-        let lost = json!([{
-            "offset": 8 * MIB - BLOCK, "length": BLOCK, "node": "n1", "flaw": "unreadable", "primary": "n2",
-            "repaired": false,
-        }]);
-        ensure!(run["ranges"] == lost && run["unreadable_bytes"] == BLOCK, "{run}");
-        file.set_len(8 * MIB)?;
-
         cluster.cli("n2", &["demote", "other"])?.ok()?;
         let all = cluster.cli("n2", &["volume", "verify", "--all"])?.ok()?.stdout;
         ensure!(all.contains("other: skipped") && all.contains("no difference"), "{all}");

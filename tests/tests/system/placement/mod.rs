@@ -6,14 +6,16 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
+use blkrepl_tests::disk::{self, Device, Sickness};
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proc::refused;
+use blkrepl_tests::report::skipped;
 use blkrepl_tests::status::{self, Status, VolumeStatus, items, text};
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The flags of a volume whose client may use the socket of any node, and whose replicas outlast a busy machine.
 const VOLUME: &str = "--size 1MiB --sharing shared --peer-timeout 3s";
@@ -75,7 +77,7 @@ fn two_rooms_and_a_witness_survive_the_loss_of_the_larger_room() {
         for (replicas, is_told) in [(["n2", "n3"], true), (["n1", "n3"], false)] {
             let request = json!({"op": "volume_create", "volume": "new", "size": 1 << 20, "replicas": replicas,
                 "dry_run": true});
-            let said = status::ask::<serde_json::Value>(&fleet.home("n1/admin.sock"), &request)?;
+            let said = status::ask::<Value>(&fleet.home("n1/admin.sock"), &request)?;
             ensure!(text(&said["text"]).contains("All its copies are in one zone") == is_told, "{said}");
         }
         let made = fleet.json("n2", &format!("volume create new {VOLUME} --copies 2 --near n3"))?;
@@ -126,7 +128,7 @@ fn replicas_leave_a_pool_a_node_and_a_dead_disk_with_their_snapshots() {
         // A command that ends after it has drained the node and added the replica.
         for _ in 0..2 {
             let request = json!({"op": "node_empty", "node": "n3"});
-            status::ask::<serde_json::Value>(&fleet.home("n1/admin.sock"), &request)?;
+            status::ask::<Value>(&fleet.home("n1/admin.sock"), &request)?;
         }
         let status = lies_on(fleet, "db", &["n1", "n2"])?;
         fleet.json("n1", "node undrain n3")?;
@@ -152,18 +154,39 @@ fn replicas_leave_a_pool_a_node_and_a_dead_disk_with_their_snapshots() {
 }
 
 #[test]
-fn a_node_with_an_unreadable_disk_can_be_emptied_and_the_good_one_cannot() {
+fn a_node_with_an_unreadable_disk_can_be_emptied_and_the_good_one_cannot() -> Result<()> {
+    const BAD: u64 = 1 << 15;
+    if let Some(reason) = disk::unavailable() {
+        skipped("emptying_bad", &reason);
+        return Ok(());
+    }
+    let scratch = scratch_dir()?;
+    let device = Device::new(scratch.path(), "data", 1 << 20, 1)?;
     with_fleet("emptying_bad", |fleet| {
         fleet.found_empty(&["n1", "n2", "n3"])?;
         fleet.json("n1", "cluster lease 4s")?;
-        fleet.json("n1", &format!("volume create db {VOLUME} --replicas n1,n2"))?;
+        // With checksums, the verification would write the block again.
+        let disk = format!("--disk n2:{} --checksums off", device.path().display());
+        fleet.json("n1", &format!("volume create db {VOLUME} --replicas n1,n2 {disk}"))?;
         lies_on(fleet, "db", &["n1", "n2"])?;
         connect_any(&fleet.targets_of("db", &["n1"]), FAILOVER_LIMIT)?.write(0, &[7; 1 << 16])?;
-        fs::File::create(fleet.home("n2/db.data"))?;
-        let found = fleet.typed("n1", "volume verify db")?.text();
-        ensure!(found.contains("unreadable"), "{found}");
+        let _sick = device.sicken(Sickness { bad_byte: Some(BAD), ..Sickness::default() });
+        let found = fleet.typed("n1", "volume verify db --json")?;
+        let run = &serde_json::from_str::<Value>(&found.stdout)?["run"];
+        let lost = json!([{
+            "offset": BAD, "length": 4096, "node": "n2", "flaw": "unreadable", "primary": "n1", "repaired": false,
+        }]);
+        ensure!(
+            found.code() == 1 && run["ranges"] == lost && run["unreadable_bytes"] == 4096,
+            "{}",
+            found.text()
+        );
         refused(&fleet.typed("n1", "volume remove-replica db --on n1")?, &["--discard-differing"])?;
-        fleet.json("n1", "node empty n2")?;
+        refused(&fleet.typed("n1", "node empty n2")?, &["Give that node a pool", "in its node.toml\n"])?;
+        fs::create_dir(fleet.home("spare"))?;
+        fleet.json("n1", &format!("pool add spare --on n3 --dir {}", fleet.home("spare").display()))?;
+        fleet.json("n1", "node empty n2 --into spare")?;
         fleet.json("n1", "volume verify db").map(drop)
     });
+    Ok(())
 }

@@ -239,10 +239,12 @@ pub(crate) async fn examine(
                 && let Some((other, _)) =
                     stored::of_members(cluster, record).await.iter().find(|(_, s)| s.on_device)
             {
+                let flags = format!(", or with --disk {on_name}:PATH; or add --as-file");
+                let flags = if placing.is_own_work { "" } else { &flags };
                 return Err(Refusal::failed(format!(
                     "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Give that \
-                     node a pool (`blkrepl pool add`), or name a disk with --disk {on_name}:PATH, or as `data` under \
-                     [volume.{}] in its node.toml; or add --as-file",
+                     node a pool (`blkrepl pool add`), or name a disk as `data` under [volume.{}] in its \
+                     node.toml{flags}",
                     state.node_label(*other),
                     record.file_stem()
                 )));
