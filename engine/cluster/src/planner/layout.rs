@@ -105,6 +105,18 @@ impl<'a> Layout<'a> {
         self.replicas[&volume].keys().copied()
     }
 
+    /// The nodes to which a rebalance may give a volume's primary. A write fails on a primary whose place is full.
+    pub(super) fn hosts_of(&self, volume: &VolumeRecord) -> Vec<NodeId> {
+        let is_roomy = |(node, pool): &(&NodeId, &Option<String>)| {
+            has_own_disk(self.state, self.facts, volume, **node)
+                || !self.ledger.usable(**node, pool.as_deref()).is_ok_and(|it| it.is_nearly_full())
+        };
+        let open = self.replicas[&volume.id].iter().filter(|(node, _)| self.state.does_full_part(**node));
+        let (roomy, full): (Vec<_>, Vec<_>) = open.partition(is_roomy);
+        let best = if roomy.is_empty() { full } else { roomy };
+        best.into_iter().map(|(node, _)| *node).collect()
+    }
+
     fn put(&mut self, volume: &VolumeRecord, place: Place) {
         let weight = whole_size(volume);
         self.replicas.entry(volume.id).or_default().insert(place.0, place.1.clone());

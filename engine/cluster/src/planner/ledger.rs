@@ -138,6 +138,11 @@ impl Account {
         !self.may_overbook && self.free < size.whole.into()
     }
 
+    /// True if a replica of this size would take promised room, and no operator has allowed that.
+    pub(super) fn is_promised(&self, size: Size) -> bool {
+        !self.may_overbook && self.unpromised < size.whole.into()
+    }
+
     /// The bytes that the clients of new volumes can still write.
     pub(super) fn writable(&self) -> u64 {
         let below_limit = self.limit.map_or(i128::MAX, |most| i128::from(most) - self.booked);
@@ -313,11 +318,7 @@ impl<'a> Ledger<'a> {
         if account.limit.is_some_and(|most| account.booked + i128::from(size.volume) > most.into()) {
             return Err(Unfit::BeyondLimit);
         }
-        if is_own_work
-            && !account.may_overbook
-            && account.unpromised < size.whole.into()
-            && !mutated(Mutation::L2)
-        {
+        if is_own_work && account.is_promised(size) && !mutated(Mutation::L2) {
             return Err(Unfit::Promised);
         }
         Ok(account)

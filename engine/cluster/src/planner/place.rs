@@ -121,6 +121,8 @@ struct Candidate<'a> {
     is_last_resort: bool,
     /// The whole volume does not fit into its free room, and no operator has allowed that.
     is_small: bool,
+    /// The volume would take room that others were promised, and no operator has allowed that.
+    is_promised: bool,
     /// The position of its pool among those that the volume uses, and how often copies to it have failed.
     demerit: (usize, u32),
 }
@@ -130,10 +132,12 @@ struct Candidate<'a> {
 /// 1. the volume's own pool;
 /// 2. a node to which no copy has failed;
 /// 3. a place whose free room holds the whole volume;
-/// 4. a zone with few of the volume's replicas;
-/// 5. a pool to a directory;
-/// 6. room that is not promised;
-/// 7. at equal room, a node with few replicas.
+/// 4. a second zone;
+/// 5. a place that the volume does not overbook;
+/// 6. a zone with few of the volume's replicas;
+/// 7. a pool to a directory;
+/// 8. much room that is not promised;
+/// 9. at equal room, a node with few replicas.
 #[must_use]
 pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     let state = ledger.state;
@@ -150,13 +154,14 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
     {
         let chosen = fit.remove(at);
         taken.push(chosen.node);
-        shortages.push((chosen.is_last_resort, chosen.is_small));
+        shortages.push((chosen.is_last_resort, chosen.is_small, chosen.is_promised));
         places.push((chosen.node, chosen.pool.map(String::from)));
     }
     let primaries = |node: &NodeId| ledger.nodes.get(node).map_or(0, |load| load.primaries);
     let merit = |at: &usize| {
-        let (is_last_resort, is_small) = shortages[*at];
-        (is_last_resort, demand.near != Some(places[*at].0), is_small, primaries(&places[*at].0))
+        let (is_last_resort, is_small, is_promised) = shortages[*at];
+        let node = places[*at].0;
+        (is_last_resort, demand.near != Some(node), is_small, is_promised, primaries(&node))
     };
     let first = (0..places.len()).min_by_key(merit);
     if let Some(first) = first {
@@ -172,11 +177,14 @@ pub fn place(ledger: &Ledger<'_>, demand: &Demand<'_>) -> Choice {
 fn best(ledger: &Ledger<'_>, demand: &Demand<'_>, fit: &[Candidate<'_>], taken: &[NodeId]) -> Option<usize> {
     let class = |one: &Candidate<'_>| {
         let mates = ledger.state.zone_mates(one.node, taken.iter().copied());
+        let is_only_zone = mates == taken.len();
         (
             one.is_last_resort,
             demand.near != Some(one.node),
             one.demerit,
             one.is_small,
+            is_only_zone,
+            one.is_promised,
             mates,
             one.pool.is_none(),
         )
@@ -237,6 +245,7 @@ fn candidate<'a>(
         account,
         is_last_resort: account.is_emptied || account.is_tight(demand.size),
         is_small: account.is_small(demand.size),
+        is_promised: account.is_promised(demand.size),
         demerit: (strangeness, failures.map_or(0, |failures| failures.count)),
     })
 }

@@ -15,7 +15,7 @@ pub(super) fn even_primaries(layout: &Layout<'_>) -> Vec<(VolumeId, NodeId)> {
     let of_services = layout.state.volumes_of_services();
     let mut counts = BTreeMap::<NodeId, usize>::new();
     let mut movable = Movable::new();
-    let choices = |volume| layout.nodes_of(volume).filter(|node| state.does_full_part(*node));
+    let choices = |volume| layout.hosts_of(&state.volumes[&volume]).into_iter();
     let offer = |movable: &mut Movable, volume, from| {
         for to in choices(volume).filter(|to| *to != from) {
             movable.entry(from).or_default().entry(to).or_default().insert(volume);

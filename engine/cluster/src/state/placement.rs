@@ -119,9 +119,13 @@ impl ClusterState {
     }
 
     /// Among equally fit members, the one with the lowest rank becomes primary. Each volume has an order of its own, so
-    /// that the volumes of one node spread over the others, and a forecast need not know the other volumes.
+    /// that the volumes of one node spread over the others, and a forecast need not know the other volumes. A replica
+    /// whose file was deleted comes last.
     #[must_use]
     pub fn successor_rank(&self, volume: &VolumeRecord, node: NodeId) -> u64 {
+        if self.has_lost_file(volume.id, node) {
+            return u64::MAX;
+        }
         if self.level < Level::FLEET {
             return node.0;
         }

@@ -98,7 +98,13 @@ impl ClusterState {
     /// operator gives its copy up: the wish names that node, or has [a replica that was added](Wish::added) for it.
     #[must_use]
     pub fn keeps_copies_without(&self, volume: &VolumeRecord, removal: &Removal) -> bool {
-        volume.wish.as_ref().filter(|wish| wish.added == 0).is_some_and(|wish| {
+        // The `node replace` of an earlier release may have added the heir's replica, and has left no record of that.
+        let has_heir = |wish: &Wish| {
+            wish.is_inferred
+                && wish.copies > 2
+                && removal.heir.as_ref().is_some_and(|heir| wish.nodes.contains(&heir.node))
+        };
+        volume.wish.as_ref().filter(|wish| wish.added == 0 && !has_heir(wish)).is_some_and(|wish| {
             removal.heir.is_some()
                 || !wish.nodes.contains(&removal.node)
                 || self.pools.rebuilds.contains_key(&volume.id)

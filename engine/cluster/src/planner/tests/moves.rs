@@ -328,6 +328,45 @@ fn a_place_that_cannot_hold_the_volume_comes_after_a_second_one_in_the_same_zone
 }
 
 #[test]
+fn a_new_volume_overbooks_a_place_only_for_its_second_zone_and_has_no_primary_there() {
+    for (zones, position) in [("caab", None), ("baaa", Some(1))] {
+        let mut b = Bench::new(zones, [(32, vec![1, 0]), (1, vec![2]), (1, vec![3])]);
+        b.sizes.insert((node(0), None), 40 * MIB);
+        let rooms = b.facts().rooms.unwrap();
+        let size = Size { volume: 16 * MIB, whole: 16 * MIB, data: 0 };
+        let demand = Demand::of_new_volume(3, size, PoolChoice::Directory);
+        let places = place(&Ledger::new(&b.c.state, &rooms), &demand).places;
+        assert_eq!(places.iter().position(|place| place.0 == node(0)), position, "{zones}");
+    }
+}
+
+#[test]
+fn a_rebalance_moves_no_primary_to_a_full_place_unless_all_are_full() {
+    let b = Bench::new("aa", [(8, vec![0, 1]), (8, vec![0, 1])]);
+    for (full, moved) in [(&[][..], 1), (&[1], 0), (&[0, 1], 1)] {
+        let mut rooms = b.facts().rooms.unwrap();
+        for at in full {
+            rooms.get_mut(&node(*at)).unwrap()[0].1.as_mut().unwrap().free = 0;
+        }
+        let outlook = foresee(&b.c.state, &Task::Rebalance { only_primaries: true }, &b.facts(), &rooms);
+        assert_eq!(outlook.unwrap().primaries.len(), moved, "{full:?}");
+    }
+}
+
+#[test]
+fn a_replacement_that_an_earlier_release_has_begun_adds_no_copy() {
+    for (is_inferred, members) in [(true, &[0, 3][..]), (false, &[0, 2, 3])] {
+        let mut b = Bench::new("aaaa", [(8, vec![0, 1, 3])]);
+        let wish = Wish { is_inferred, ..b.c.state.wish_of_layout(b.volume()) };
+        b.c.must(ClusterOp::Placement(PlacementOp::Wish(V, wish)));
+        let heir = Some(Heir { node: node(3), as_file: false, pool: None, disks: Vec::new() });
+        b.carry_out(Task::Remove(Removal { node: node(1), is_lost: false, discards_differing: false, heir }));
+        b.run(10);
+        assert_eq!(b.members(), members);
+    }
+}
+
+#[test]
 fn a_move_to_a_node_that_is_drained_meanwhile_leaves_the_volume_where_it_was() {
     let mut b = Bench::new("aa", [(8, vec![0])]);
     b.begin(Task::EmptyNode { node: node(0), into: None });
@@ -666,6 +705,8 @@ fn two_equal_commands_share_one_job() {
 #[test]
 fn a_replica_that_an_operator_removes_during_a_move_does_not_come_back() {
     let mut b = Bench::new("aaaaa", [(8, vec![0, 1, 2])]);
+    let stated = Wish { is_inferred: false, ..b.c.state.wish_of_layout(b.volume()) };
+    b.c.must(ClusterOp::Placement(PlacementOp::Wish(V, stated)));
     b.c.must(Purpose::Move(node(1)).command(&b.c.state, b.volume(), node(4), None));
     b.take(Step::Remove { volume: V, node: node(2), discards_differing: false });
     assert_eq!(b.c.state.wish(b.volume()).nodes, [0, 1, 4].map(node).into());

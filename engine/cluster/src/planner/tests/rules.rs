@@ -42,6 +42,7 @@ fn l3_a_replica_whose_file_was_deleted_is_moved_while_it_can_be_read() {
     b.c.must(ClusterOp::Health(HealthOp::Record { begun: vec![finding], ended: Vec::new() }));
     b.run(30);
     assert_eq!(b.members(), [0, 1]);
+    assert_eq!(b.c.state.successor_rank(b.volume(), node(0)), u64::MAX, "it would take over before another");
     b.restore_after(3600);
     b.run(30);
     assert_eq!((b.members(), b.added.len()), (vec![1, 2], 1));
