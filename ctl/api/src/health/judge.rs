@@ -486,7 +486,8 @@ impl Judge<'_> {
             }
         } else if volume.epoch == volume.in_sync.len() as u64 && volume.degraded {
             // Every epoch so far has added a member, so the volume is new.
-            let text = format!("volume {name} is new, and not yet copied to {}", listed(&out));
+            let text =
+                format!("volume {name} is new, and not yet copied to {}{}", listed(&out), waits(volume));
             self.add(K::FirstSync, name, text, format!("`blkrepl volume show {name}` tells how far it is"));
         } else {
             for node in &out {

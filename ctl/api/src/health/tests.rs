@@ -58,6 +58,15 @@ fn an_operator_need_not_repair_a_deleted_file_whose_replica_is_being_moved() {
 }
 
 #[test]
+fn a_first_copy_says_what_it_waits_for() {
+    let mut status = samples::with(Some(FindingKind::FirstSync));
+    status.volumes[0].waits = Some("no other data node can take a replica".into());
+    let findings = judge(&status, None, Vec::new()).findings;
+    let text = &findings.iter().find(|finding| finding.is(FindingKind::FirstSync)).unwrap().text;
+    assert!(text.ends_with("; no other data node can take a replica"), "{text}");
+}
+
+#[test]
 fn an_accepted_risk_is_shown_but_does_not_count_and_covers_no_other_subject() {
     let mut status = crate::fixture::cluster(2);
     status.volumes.iter_mut().for_each(|volume| volume.replicas.truncate(1));
