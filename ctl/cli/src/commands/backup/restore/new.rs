@@ -195,7 +195,8 @@ impl Restore<'_> {
             self.note_descent(part)?;
             self.fill(planned)
         };
-        volume.fill(content, || Ok(())).map(drop)
+        // The answer has the warnings of the creation, such as that of an overbooked pool.
+        volume.fill(content, || Ok(())).map(|done| console::err(done.text))
     }
 }
 
