@@ -1,6 +1,6 @@
 //! Plans the steps for the tables `[pool.NAME]`, and says where a new replica will lie.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::NodeKind;
 use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
@@ -178,6 +178,31 @@ fn has(draft: &Draft<'_>, node: &str, pool: &str) -> bool {
     draft.target.pools.get(pool).is_some_and(|nodes| nodes.contains_key(node))
 }
 
+fn is_emptied(draft: &Draft<'_>, node: &str, pool: &str) -> bool {
+    let nodes = draft.present.status.nodes.iter().filter(|it| it.name == node);
+    nodes.flat_map(|it| &it.storage).any(|it| it.emptied && it.pool.as_deref() == Some(pool))
+}
+
+/// The pools of a node. A pool that is to be deleted counts, too: it goes only in the last step.
+fn pools_of<'d>(draft: &'d Draft<'_>, node: &str) -> BTreeSet<&'d String> {
+    let all = draft.target.pools.iter().chain(&draft.present.setup.pools);
+    all.filter(|(_, nodes)| nodes.contains_key(node)).map(|(pool, _)| pool).collect()
+}
+
+/// The only pool of a node, or the only one that was not emptied.
+fn only_pool<'d>(draft: &'d Draft<'_>, node: &str) -> Option<&'d String> {
+    let mut own = pools_of(draft, node);
+    if own.len() > 1 {
+        own.retain(|pool| !is_emptied(draft, node, pool));
+    }
+    if own.len() == 1 { own.pop_first() } else { None }
+}
+
+/// True if a node takes a replica of a new volume only if that volume names its pool.
+pub(super) fn has_choice(draft: &Draft<'_>, node: &str) -> bool {
+    !pools_of(draft, node).is_empty() && only_pool(draft, node).is_none()
+}
+
 /// The pool or disk in which `node` makes its new replica of the volume `name`; `None` if the node has no pool. `used`
 /// are the places of the other replicas.
 pub(super) fn place(
@@ -192,8 +217,7 @@ pub(super) fn place(
             let key = if volume.storage.contains_key(node) { "storage" } else { "pool" };
             draft.places.wrong(&["volume", name, key], format!("the file gives {node} no pool {place}"));
         }
-        let nodes = draft.present.status.nodes.iter().filter(|it| it.name == node);
-        if nodes.flat_map(|it| &it.storage).any(|it| it.emptied && it.pool.as_ref() == Some(place)) {
+        if is_emptied(draft, node, place) {
             let why = format!(
                 "pool {place} of {node} was emptied; name another pool, or repeat its `blkrepl pool add`"
             );
@@ -201,13 +225,8 @@ pub(super) fn place(
         }
         return Some(place.clone());
     }
-    // A pool that is to be deleted counts, too: it goes only in the last step.
-    let all = draft.target.pools.iter().chain(&draft.present.setup.pools);
-    let mut own: Vec<&String> =
-        all.filter(|(_, nodes)| nodes.contains_key(node)).map(|(pool, _)| pool).collect();
-    own.sort_unstable();
-    own.dedup();
-    let chosen = own.iter().find(|pool| own.len() == 1 || used.contains(pool)).map(|pool| (*pool).clone());
+    let own = pools_of(draft, node);
+    let chosen = own.iter().find(|pool| used.contains(pool)).copied().or(only_pool(draft, node)).cloned();
     if chosen.is_none() && !own.is_empty() {
         draft.places.wrong(&["volume", name], format!("{node} has several pools; choose one with `pool`"));
     }

@@ -266,6 +266,7 @@ fn each_replica_is_made_where_the_file_says() {
     assert_eq!(steps(&present, &volume("pool = 'a'\ncopies = 2"), false), "volume_create v a");
     for (text, words) in [
         (volume(""), "n2 has several pools"),
+        (volume("copies = 3"), "line 6, key volume.v: the nodes have several pools"),
         (volume("pool = 'b'"), "line 8, key volume.v.pool: the file gives n1 no pool b"),
         (volume("pool = 'b'\ncopies = 2"), "line 9, key volume.v.copies"),
         (pools.replace("/b", "/c"), "line 5, key pool.b.n2: n2 has the pool b on /b"),

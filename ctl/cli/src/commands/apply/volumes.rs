@@ -102,6 +102,10 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         let fit = replicas.iter().filter(|node| volume.pool.iter().all(|pool| has_pool(node, pool))).count();
         if fit < usize::from(copies) {
             draft.places.wrong(&["volume", name, "copies"], format!("only {fit} nodes can take a copy"));
+        } else if volume.pool.is_none()
+            && replicas.iter().filter(|node| !pools::has_choice(draft, node)).count() < usize::from(copies)
+        {
+            draft.places.wrong(&["volume", name], "the nodes have several pools; choose one with `pool`");
         }
         volume.pool.iter().for_each(|pool| pools::check_not_emptied(draft, name, pool));
         replicas.clear();

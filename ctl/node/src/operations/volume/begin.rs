@@ -1,5 +1,6 @@
 //! What comes before a creation or an adoption: the answer for a volume that exists, and the wait for a turn.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,9 +101,14 @@ async fn existing(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Option
 /// What a request wishes of the replicas. Without `--copies`, it has named all their nodes, or has meant all nodes.
 fn wish(state: &ClusterState, wanted: &VolumeCreate, new: &NewVolume) -> Wish {
     let has_disk = |node: &NodeId| wanted.disks.iter().any(|disk| disk.node == state.node_label(*node));
+    // A node's other pools were emptied. No export and no backup could tell that, so the wish has to.
+    let has_choice =
+        wanted.copies.is_some() && new.replicas.iter().any(|node| state.pools.of(*node).count() > 1);
+    let pools = BTreeSet::from_iter(new.replicas.iter().map(|node| new.locations.get(node)?.pool()));
+    let chosen = if has_choice && pools.len() == 1 { pools.into_iter().flatten().next() } else { None };
     Wish {
         copies: wanted.copies.map_or(new.replicas.len(), usize::from),
-        pool: wanted.pool.clone(),
+        pool: wanted.pool.as_deref().or(chosen).map(Into::into),
         nodes: new
             .replicas
             .iter()
