@@ -140,8 +140,16 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
             fleet.json("n3", "node undrain n2")?;
             must(fleet, "n3", "volume demote db")?;
             begin(fleet, &request)?;
+            // As at the end of a script that reboots the node.
+            must(fleet, "n3", "node undrain n2")?;
             outlive(fleet, line, |fleet| promote(fleet))?;
         }
+        must(fleet, "n3", &format!("volume create later {VOLUME} --copies 2"))?;
+        ensure!(
+            fleet.json("n3", "volume show later")?["wish"]["pool"] == "fast",
+            "an export would lack the pool"
+        );
+        must(fleet, "n3", "volume delete later --yes")?;
         let shown = fleet.json("n3", "volume show db")?;
         ensure!(shown["wish"]["copies"] == 2 && shown["wish"]["pool"] == "fast", "{shown}");
         let said = fleet.typed("n3", "rebalance --dry-run")?.ok()?.stdout;

@@ -305,7 +305,12 @@ impl AdminServer {
             Sender::Remote(..) => Some(self.audit.begin(sender, None, request)),
         };
         let user = entry.as_ref().map(AuditEntry::user).unwrap_or_default();
-        let reply = meant.holds_in(ordered_by(user, self.api.handle(request.clone()))).await;
+        // The kernel gives the id 0 to all processes of other namespaces.
+        let process = match sender {
+            Sender::Local(caller) if caller.pid > 0 => Some(caller.pid),
+            _ => None,
+        };
+        let reply = meant.holds_in(ordered_by(user, process, self.api.handle(request.clone()))).await;
         entry.into_iter().for_each(|entry| entry.end(&reply));
         busy.store(false, Ordering::Relaxed);
         match request.policy() {

@@ -19,7 +19,7 @@ use blkrepl_host::sync::lock;
 use tokio::time::timeout;
 
 use super::JobRunner;
-use crate::operations::order::begin_job;
+use crate::operations::order::{begin_job, process};
 use crate::operations::outcome::done;
 use crate::operations::status::partial_status;
 use crate::operations::volume::replicas::how_far;
@@ -30,11 +30,13 @@ const NEWS_TIMEOUT: Duration = Duration::from_millis(500);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that comes later than this after the last one is a new command, if its job is cancelled or held up.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long, a request from the same process is no new command. That process may have been suspended.
+const PROCESS_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// What a command has to do with its job.
 enum Attendance {
-    /// It watches the recorded job with this id.
-    Watches(u64),
+    /// It watches the recorded job with this id. The last request came from this process.
+    Watches(u64, Option<i32>),
     /// It takes the steps itself.
     Works(Box<Planner>, Progress),
 }
@@ -44,16 +46,23 @@ enum Attendance {
 pub(super) struct Commands(Mutex<BTreeMap<String, (Instant, Attendance)>>);
 
 impl Commands {
-    fn get_watched(&self, command: &str) -> Option<(Duration, u64)> {
-        match lock(&self.0).get(command)? {
-            (at, Attendance::Watches(id)) if at.elapsed() < COMMAND_TIMEOUT => Some((at.elapsed(), *id)),
+    /// The job that a command has watched, and whether the present request is of that same run of the command.
+    fn get_watched(&self, command: &str) -> Option<(u64, bool)> {
+        match *lock(&self.0).get(command)? {
+            (_, Attendance::Watches(id, Some(last))) if process() == Some(last) => Some((id, true)),
+            (at, Attendance::Watches(id, _)) if at.elapsed() < COMMAND_TIMEOUT => {
+                Some((id, at.elapsed() < REPEAT_TIMEOUT))
+            }
             _ => None,
         }
     }
 
     fn put(&self, command: &str, attendance: Attendance) {
         let mut all = lock(&self.0);
-        all.retain(|_, (at, _)| at.elapsed() < COMMAND_TIMEOUT);
+        all.retain(|_, (at, attendance)| match attendance {
+            Attendance::Watches(..) => at.elapsed() < PROCESS_TIMEOUT,
+            Attendance::Works(..) => at.elapsed() < COMMAND_TIMEOUT,
+        });
         all.insert(command.into(), (Instant::now(), attendance));
     }
 
@@ -75,12 +84,12 @@ impl JobRunner {
     pub(super) async fn resume(&self, command: &str) -> Result<Option<Stage>, Refusal> {
         let state = self.cluster.state();
         let watched =
-            self.commands.get_watched(command).and_then(|(age, id)| Some((age, state.jobs.get(id)?)));
-        let own = watched.filter(|(age, job)| match &job.end {
-            None => job.progress.obstacle.is_none() || *age < REPEAT_TIMEOUT,
+            self.commands.get_watched(command).and_then(|(id, is_same)| Some((is_same, state.jobs.get(id)?)));
+        let own = watched.filter(|(is_same, job)| match &job.end {
+            None => job.progress.obstacle.is_none() || *is_same,
             // Anything else that is done may have been undone since, and costs little to look at again.
             Some(End::Done) => matches!(job.order.task, Task::Remove(_)),
-            Some(_) => *age < REPEAT_TIMEOUT,
+            Some(_) => *is_same,
         });
         // A command that is typed again gets a new job, if the old one is held up. Its obstacle may be gone.
         let other = || {
@@ -116,7 +125,7 @@ impl JobRunner {
         let job =
             job.ok_or_else(|| RefusalKind::Overtaken.with("its job has ended already; repeat the command"))?;
         // At once, so that Ctrl-C can cancel it.
-        self.commands.put(command, Attendance::Watches(job.id));
+        self.commands.put(command, Attendance::Watches(job.id, process()));
         let text = format!(
             "job {0} has begun; it goes on without this command, until `blkrepl job cancel {0}`",
             job.id
@@ -173,7 +182,7 @@ impl JobRunner {
             Some(_) => format!("job {id} cannot go on"),
             None => self.words(&job.progress, true).await,
         };
-        self.commands.put(command, Attendance::Watches(id));
+        self.commands.put(command, Attendance::Watches(id, process()));
         Ok(Stage::Going(Done { job: Some(JobProgress::of(&job)), ..Done::of_cluster(text).going() }))
     }
 
@@ -264,4 +273,21 @@ pub(super) fn find(state: &ClusterState, id: u64) -> Result<&Job, Refusal> {
     state.jobs.get(id).ok_or_else(|| {
         RefusalKind::NotFound.with(format!("no job {id} is on record; see `blkrepl job list`"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operations::order::ordered_by;
+
+    #[tokio::test]
+    async fn a_command_that_was_suspended_is_no_new_command() {
+        let commands = Commands::default();
+        let earlier = Instant::now().checked_sub(REPEAT_TIMEOUT).unwrap();
+        lock(&commands.0).insert("rebalance".into(), (earlier, Attendance::Watches(4, Some(7))));
+        for (process, is_same) in [(Some(7), true), (Some(8), false), (None, false)] {
+            let watched = ordered_by(String::new(), process, async { commands.get_watched("rebalance") });
+            assert_eq!(watched.await, Some((4, is_same)), "{process:?}");
+        }
+    }
 }

@@ -177,10 +177,21 @@ fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
     format!(". The drained nodes {} must not all be down at once, or the quorum is lost", drained.join(", "))
 }
 
-/// Makes a drained node fully available again, and cancels its jobs. Its former volumes stay where they are.
+/// Makes a drained node fully available again, and cancels its jobs, unless a job empties it. Its former volumes stay
+/// where they are.
 pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
+    // A script that reboots the node ends with this command, and must not throw hours of copying away.
+    let empties = |task: &Task| matches!(task, Task::EmptyNode { node, .. } if *node == id);
+    if let Some(job) = state.jobs.running().find(|job| empties(&job.order.task)) {
+        runner.cluster.check_current().await?;
+        return Ok(Done::of_cluster(format!(
+            "{name} stays drained, because job {0}, `{1}`, empties it. To use {name} again, type `blkrepl job cancel \
+             {0}`, and repeat this command",
+            job.id, job.order.command
+        )));
+    }
     let jobs = Vec::from_iter(state.jobs.ended_by_undrain(id));
     let mut cancelled = String::from_iter(
         jobs.iter().map(|job| format!(". Job {}, `{}`, is cancelled", job.id, job.order.command)),

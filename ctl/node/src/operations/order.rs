@@ -6,11 +6,17 @@ use blkrepl_membership::events::wall_seconds;
 
 tokio::task_local! {
     static USER: String;
+    static PROCESS: Option<i32>;
 }
 
-/// Runs a request of a user or client.
-pub(crate) async fn ordered_by<T>(user: String, work: impl Future<Output = T>) -> T {
-    USER.scope(user, work).await
+/// Runs a request of a user or client. `process` is the id of its sender, if that runs on this machine.
+pub(crate) async fn ordered_by<T>(user: String, process: Option<i32>, work: impl Future<Output = T>) -> T {
+    USER.scope(user, PROCESS.scope(process, work)).await
+}
+
+/// The id of the process that has sent the present request, if this node knows it.
+pub(crate) fn process() -> Option<i32> {
+    PROCESS.try_with(|process| *process).ok().flatten()
 }
 
 /// The user or client of the present request.
