@@ -350,6 +350,12 @@ impl VolumeRecord {
         self.replicas.iter().find(|r| r.node == node)
     }
 
+    /// True if the replica on `node` has never been in sync.
+    #[must_use]
+    pub fn is_first_copy(&self, node: NodeId) -> bool {
+        self.replica(node).is_some_and(|replica| replica.last_member.is_none())
+    }
+
     /// The nodes that have a replica.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + Clone + use<'_> {
         self.replicas.iter().map(|replica| replica.node)

@@ -58,7 +58,7 @@ pub(crate) async fn remove(runner: &Arc<JobRunner>, request: &NodeRemove) -> Res
         for record in all {
             let mut line = replicas::plan(&runner.cluster, &state, record, node).await?;
             match kept.iter().position(|it| it.id == record.id).map(|at| found.get(at)) {
-                Some(Some(Ok(to))) if record.member(node).is_some() => {
+                Some(Some(Ok(to))) if !record.is_first_copy(node) => {
                     line += &format!(
                         "; before that, the cluster would make another copy on {}",
                         state.node_label(*to)

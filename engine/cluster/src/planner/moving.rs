@@ -82,8 +82,7 @@ impl<'a> Round<'a> {
             match stand {
                 _ if !counts => {}
                 Stand::Awaits(node) if self.condition(volume, *node) == Some(&Condition::Away) => {
-                    let is_new = volume.replica(*node).is_some_and(|replica| replica.last_member.is_none());
-                    let how = if is_new { "drain" } else { "empty" };
+                    let how = if volume.is_first_copy(*node) { "drain" } else { "empty" };
                     let text = format!(
                         "{}, or give that copy up with `blkrepl node {how} {}`",
                         self.words(volume, stand),

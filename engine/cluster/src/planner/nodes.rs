@@ -170,11 +170,11 @@ impl Round<'_> {
 
     /// The next step of a replica that no heir takes; `None` while too many others are on their way. A volume that
     /// keeps its copies first gets one elsewhere [L1]. Without a place for it, the replica goes, and the copy counts as
-    /// missing. But the second copy is not given up for a fault that may pass.
+    /// missing. But the second copy is not given up for a fault that may pass, such as a restart of the leaving node.
     fn take_off(&mut self, volume: &VolumeRecord, removal: &Removal, slots: &mut usize) -> Option<Stand> {
         let state = self.state;
         let node = removal.node;
-        if !removal.is_lost && volume.member(node).is_some() && state.keeps_copies_without(volume, removal) {
+        if !removal.is_lost && !volume.is_first_copy(node) && state.keeps_copies_without(volume, removal) {
             if let Some(stand) = self.stands.get(&volume.id) {
                 return Some(stand.clone());
             }

@@ -47,7 +47,7 @@ pub fn successors(
             found.push(Ok(to));
             continue;
         }
-        if volume.replicas.len() == 2 && volume.member(node).is_some() {
+        if volume.replicas.len() == 2 && !volume.is_first_copy(node) {
             awaited_spare(&ledger, volume).map_or(Ok(()), Err)?;
         }
         found.push(Err(Refusal::failed(format!(

@@ -187,8 +187,8 @@ impl Round<'_> {
 
     /// True if a replica has been out of sync and without progress for `limit`.
     fn is_overdue(&self, volume: &VolumeRecord, node: NodeId, limit: Duration) -> bool {
-        let is_new = volume.replica(node).is_some_and(|replica| replica.last_member.is_none());
-        let is_starting = is_new && matches!(self.condition(volume, node), Some(Condition::Behind { .. }));
+        let is_starting = volume.is_first_copy(node)
+            && matches!(self.condition(volume, node), Some(Condition::Behind { .. }));
         let limit = if is_starting { limit.max(START_TIMEOUT) } else { limit };
         volume.member(node).is_none()
             && self.memory.stall(volume.id, node).is_some_and(|stall| stall >= limit)

@@ -379,6 +379,31 @@ fn a_move_to_a_node_that_is_drained_meanwhile_leaves_the_volume_where_it_was() {
 }
 
 #[test]
+fn a_leaving_node_that_has_restarted_keeps_its_replica_until_the_new_one_is_in_sync() {
+    let behind = Condition::Behind { done: 0, lacks: None };
+    for seconds_before in [0, 3] {
+        let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
+        b.wish(2, None);
+        b.ill.insert(node(2), behind.clone());
+        b.begin(Task::Remove(Removal {
+            node: node(1),
+            is_lost: false,
+            discards_differing: false,
+            heir: None,
+        }));
+        b.run(seconds_before);
+        b.ill.insert(node(1), behind.clone());
+        b.run(5);
+        b.ill.remove(&node(1));
+        b.run(1);
+        assert_eq!(b.members(), [0, 1], "{seconds_before}");
+        b.ill.clear();
+        b.run(10);
+        assert_eq!(b.members(), [0, 2], "{seconds_before}");
+    }
+}
+
+#[test]
 fn a_removal_keeps_the_second_copy_while_the_only_spare_is_away() {
     let mut b = Bench::new("aaa", [(8, vec![0, 1])]);
     b.wish(2, None);
