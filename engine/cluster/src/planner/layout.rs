@@ -105,6 +105,19 @@ impl<'a> Layout<'a> {
         self.replicas[&volume].keys().copied()
     }
 
+    pub(super) fn lies_in(&self, volume: VolumeId, pool: &str) -> bool {
+        self.replicas[&volume].values().any(|own| own.as_deref() == Some(pool))
+    }
+
+    /// The volumes with a replica in the directory of a node that has pools. No share counts such a replica.
+    pub(super) fn outside_pools(&self) -> impl Iterator<Item = &'a VolumeRecord> {
+        let state = self.state;
+        let places = self.content.iter();
+        let outside =
+            places.filter(move |((node, pool), _)| pool.is_none() && state.pools.of(*node).next().is_some());
+        outside.flat_map(|(_, content)| content).map(move |(_, id)| &state.volumes[id])
+    }
+
     /// The nodes to which a rebalance may give a volume's primary. A write fails on a primary whose place is full.
     pub(super) fn hosts_of(&self, volume: &VolumeRecord) -> Vec<NodeId> {
         let is_roomy = |(node, pool): &(&NodeId, &Option<String>)| {

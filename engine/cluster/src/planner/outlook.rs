@@ -56,7 +56,8 @@ impl Outlook {
         match task {
             Task::EmptyNode { into, .. } | Task::EmptyPool { into, .. } => {
                 let homeless = layout.empty(|node, pool| task.empties(node, pool), into.as_deref());
-                outlook.obstacle = no_place(state, &homeless);
+                outlook.obstacle = no_place(state, &homeless, into.as_deref());
+                outlook.warnings.extend(into.as_deref().and_then(|into| in_two_pools(&layout, into)));
             }
             Task::Rebalance { only_primaries } => outlook.rebalance(&mut layout, *only_primaries),
             Task::Drain(_) | Task::Remove(_) | Task::Clone(_) | Task::Import(_) => {}
@@ -135,6 +136,13 @@ impl Outlook {
                 ));
             }
             layout.even_out();
+            let outside = names(layout.outside_pools());
+            if !outside.is_empty() {
+                self.warnings.push(format!(
+                    "not counted, because in the directory of a node that has pools: {outside}. `blkrepl node empty \
+                     NODE --into POOL` moves them"
+                ));
+            }
             for [(fullest, high), (emptiest, low)] in layout.uneven() {
                 let what = fullest
                     .1
@@ -174,18 +182,41 @@ fn check_answered(state: &ClusterState, rooms: &Rooms) -> Result<(), Refusal> {
     Err(RefusalKind::Unreachable.with(text))
 }
 
-fn no_place(state: &ClusterState, homeless: &[Homeless]) -> Option<Refusal> {
+/// Why replicas find no place. The advice is for the first of them, so it names only the volumes that are like it.
+fn no_place(state: &ClusterState, homeless: &[Homeless], into: Option<&str>) -> Option<Refusal> {
     let first = homeless.first()?;
-    let names = names(homeless.iter().map(|one| &state.volumes[&one.volume]));
+    let (alike, others): (Vec<_>, Vec<_>) = homeless
+        .iter()
+        .partition(|one| one.pool == first.pool && one.unfit.is_empty() == first.unfit.is_empty());
+    let [alike, others] = [alike, others].map(|all| names(all.iter().map(|one| &state.volumes[&one.volume])));
     let place = first.pool.as_ref().map_or("no pools".into(), |pool| format!("a pool {pool}"));
-    let other = if first.unfit.is_empty() {
-        "do with a copy less for a while: `volume remove-replica`, then `volume add-replica --pool POOL` there"
+    let way = if !first.unfit.is_empty() && into.is_none() {
+        ", or name another pool with --into"
+    } else if state.volumes[&first.volume].replicas.len() > 1 {
+        ", or do with a copy less for a while: `volume remove-replica`, then `volume add-replica --pool POOL` there"
     } else {
-        "name another pool with --into"
+        ""
     };
-    Some(RefusalKind::NoRoom.with(format!(
-        "no node can take a replica of {names}. That needs a running data node with {place} and with room, which is \
-         not drained and has no replica of the volume. Add one, or {other}{}",
+    let mut text = format!(
+        "no node can take a replica of {alike}. That needs a running data node with {place} and with room, which is \
+         not drained and has no replica of the volume. Add one{way}{}",
         reasons(&first.unfit)
-    )))
+    );
+    if !others.is_empty() {
+        text += &format!(". Also without a place: {others}");
+    }
+    Some(RefusalKind::NoRoom.with(text))
+}
+
+/// Warns of the volumes that end with replicas both in the pool `into` and in the pool of their wish.
+fn in_two_pools(layout: &Layout<'_>, into: &str) -> Option<String> {
+    let is_split = |volume: &&VolumeRecord| {
+        let wished = volume.wish.as_ref().and_then(|wish| wish.pool.as_deref());
+        wished.is_some_and(|pool| pool != into && layout.lies_in(volume.id, pool))
+            && layout.lies_in(volume.id, into)
+    };
+    let split = names(layout.state.volumes.values().filter(is_split));
+    (!split.is_empty()).then(|| {
+        format!("partly in pool {into}, and partly in their own: {split}. A write waits for the slower pool")
+    })
 }

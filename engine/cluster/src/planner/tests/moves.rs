@@ -597,6 +597,37 @@ fn a_copy_to_a_dead_node_is_given_up_when_that_node_is_drained() {
 }
 
 #[test]
+fn a_rebalance_names_the_volumes_that_are_older_than_the_pools() {
+    let mut b = Bench::new("abc", [(8, vec![0, 1])]);
+    assert_eq!(b.foresee(&REBALANCE).warnings, [""; 0]);
+    b.add_pool("p", &[0, 1, 2]);
+    let warnings = b.foresee(&REBALANCE).warnings;
+    assert!(matches!(&warnings[..], [one] if one.contains("a node that has pools: v100.")), "{warnings:?}");
+}
+
+#[test]
+fn a_move_into_another_pool_warns_of_a_volume_that_ends_in_both() {
+    let mut b = Bench::new("abcd", [(8, vec![3])]);
+    b.add_pool("fast", &[0, 1]);
+    b.wish(2, Some("fast"));
+    b.run(10);
+    b.carry_out(Task::EmptyNode { node: node(3), into: Some("fast".into()) });
+    b.add_pool("slow", &[2]);
+    let warnings = b.foresee(&Task::EmptyNode { node: node(0), into: Some("slow".into()) }).warnings;
+    assert!(matches!(&warnings[..], [one] if one.contains("partly in their own: v100.")), "{warnings:?}");
+}
+
+#[test]
+fn the_advice_for_a_replica_without_a_place_fits_the_volumes_that_it_names() {
+    let mut b = Bench::new("aa", [(8, vec![0]), (4, vec![0, 1])]);
+    b.add_pool("p", &[0]);
+    let text = b.foresee(&Task::EmptyNode { node: node(0), into: Some("p".into()) }).obstacle.unwrap().text;
+    assert!(text.starts_with("no node can take a replica of v100. "), "{text}");
+    assert!(text.ends_with("Also without a place: v101"), "{text}");
+    assert!(!text.contains("--into") && !text.contains("remove-replica"), "{text}");
+}
+
+#[test]
 fn a_rebalance_names_the_node_that_lacks_the_pool() {
     let mut b = Bench::new("aaa", []);
     b.add_pool("p", &[0, 1]);
