@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::jobs::{JUST_BEGUN, JobProgress};
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::jobs::{Awaited, End, Job, JobOp, Progress, Task};
+use blkrepl_cluster::jobs::{Awaited, ENDED_MAX, End, Job, JobOp, Progress, Task};
 use blkrepl_cluster::planner::{Decision, Planner, Step};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_host::sync::lock;
@@ -271,7 +271,12 @@ pub(super) fn outcome(id: u64, end: &End) -> Result<(), Refusal> {
 /// The job with this id.
 pub(super) fn find(state: &ClusterState, id: u64) -> Result<&Job, Refusal> {
     state.jobs.get(id).ok_or_else(|| {
-        RefusalKind::NotFound.with(format!("no job {id} is on record; see `blkrepl job list`"))
+        let why = if (1..=state.jobs.last_id).contains(&id) {
+            format!("job {id} has ended, and only the last {ENDED_MAX} such jobs stay on record")
+        } else {
+            format!("no job {id} is on record")
+        };
+        RefusalKind::NotFound.with(format!("{why}; see `blkrepl job list`"))
     })
 }
 
@@ -279,6 +284,14 @@ pub(super) fn find(state: &ClusterState, id: u64) -> Result<&Job, Refusal> {
 mod tests {
     use super::*;
     use crate::operations::order::ordered_by;
+
+    #[test]
+    fn a_job_that_is_forgotten_is_not_called_unknown() {
+        let mut state = ClusterState::default();
+        state.jobs.last_id = 40;
+        assert!(find(&state, 40).unwrap_err().text.starts_with("job 40 has ended"));
+        assert!(find(&state, 41).unwrap_err().text.starts_with("no job 41"));
+    }
 
     #[tokio::test]
     async fn a_command_that_was_suspended_is_no_new_command() {
