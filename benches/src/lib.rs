@@ -205,7 +205,6 @@ pub(crate) fn is_chosen(name: &str, only: &[impl AsRef<str>]) -> bool {
 }
 
 /// How a program that measures ends; the reason of a failure goes to standard error.
-#[must_use]
 pub fn exit_code(program: &str, result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,

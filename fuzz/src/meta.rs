@@ -3,8 +3,6 @@
 //! Page layout and the table of which page counts are written down here a second time, after
 //! docs/internals/metadata-format.md, as an oracle for the real decoder.
 
-use std::convert::Infallible;
-
 use blkrepl_core::meta::{
     Area, GROUP_BITS, Layout, META_GROUP_LEN, META_PAGE_LEN, PAGES_PER_GROUP, PagedBitmap, SUPERBLOCK_LEN,
     SUPERBLOCK_VERSION, Superblock, read_pair,
@@ -115,7 +113,7 @@ impl Disk {
         let mut read = |offset: u64, into: &mut [u8]| {
             let at = usize::try_from(offset - start).expect("a small offset");
             into.copy_from_slice(&self.bytes[at..at + into.len()]);
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         };
         match PagedBitmap::decode(self.area, self.bits, VOLUME, &self.layout, &mut read) {
             Ok(decoded) => decoded,

@@ -2,7 +2,7 @@
 //! one sequence of inputs. No coverage is looked at; that is what libFuzzer is for.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// A small generator of random numbers.
 #[derive(Clone, Debug)]

@@ -1,8 +1,6 @@
 //! What a starting replica reads from its file of sums: the record. Its layout is written down here a second time,
 //! after docs/internals/checksums.md.
 
-use std::convert::Infallible;
-
 use blkrepl_core::meta::{Image, Part, sums_file_len};
 use blkrepl_core::replica::{Boot, Replica, SumsContext};
 use blkrepl_core::types::{Epoch, Member, Nanos};
@@ -38,7 +36,7 @@ pub fn sums_record(data: &[u8]) -> Verdict {
         sums_file_len(image.superblock.geometry.blocks()).saturating_sub(u64::from(control >> 1 & 63) << 14);
     let mut read = |_, into: &mut [u8]| {
         into.copy_from_slice(&record);
-        Ok::<_, Infallible>(())
+        Ok::<_, !>(())
     };
     if !image.read_sums(Part::Volume, len, &mut read) {
         return Verdict::Refused;

@@ -19,7 +19,7 @@ use thiserror::Error;
 use crate::changes::BITMAPS_MAX;
 use crate::context::{Contexts, MetaRequest};
 use crate::export::{Applicant, ClientOrigin, ExportInfo, ExportRefusal, Exports, Grant, Replies, TlsPolicy};
-use crate::proto::{self, be16, be32, be64, parse_string};
+use crate::proto::{self, be32, be64, parse_string};
 
 /// Longest option data that is parsed, in bytes. This is enough for an export name of maximum length, together with two
 /// metadata context queries of maximum length, or with all information requests.
@@ -729,7 +729,7 @@ fn put_server(out: &mut Vec<u8>, option: u32, name: &str, details: &[u8]) {
 
 /// Appends the `NBD_REP_INFO` replies for an export. `wanted` lists the requested information types, two bytes each.
 fn put_infos(out: &mut Vec<u8>, option: u32, info: &ExportInfo, replies: Replies, wanted: &[u8]) {
-    let wants = |what: u16| wanted.chunks_exact(2).any(|pair| be16(pair, 0) == what);
+    let wants = |what: u16| wanted.as_chunks().0.contains(&what.to_be_bytes());
     let mut export = proto::NBD_INFO_EXPORT.to_be_bytes().to_vec();
     export.extend_from_slice(&info.size.to_be_bytes());
     export.extend_from_slice(&info.transmission_flags(replies).to_be_bytes());

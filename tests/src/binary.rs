@@ -26,12 +26,17 @@ pub fn workspace() -> &'static Path {
 /// The target directory that this very executable was built into.
 ///
 /// # Errors
-/// If the executable does not lie in one (`target/PROFILE/deps/NAME`, or `target/PROFILE/NAME`).
+/// If the executable does not lie in one.
 pub fn target_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe().context("find the test executable")?;
-    let in_deps = exe.parent().is_some_and(|dir| dir.ends_with("deps") || dir.ends_with("examples"));
+    let depth = match exe.parent().and_then(Path::file_name).and_then(OsStr::to_str) {
+        // target/PROFILE/build/PACKAGE/HASH/out/NAME
+        Some("out") => 6,
+        Some("examples") => 3,
+        _ => 2,
+    };
     exe.ancestors()
-        .nth(if in_deps { 3 } else { 2 })
+        .nth(depth)
         .map(Path::to_path_buf)
         .ok_or_else(|| anyhow!("{} has no target directory", exe.display()))
 }

@@ -2,7 +2,7 @@
 //! the same load again on every machine. Not for secrets.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// What the generator adds to its state before it scrambles the state.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -46,9 +46,7 @@ impl Buffer {
     }
 
     fn fill(&mut self, number: u64) {
-        for part in self.block().chunks_exact_mut(NUMBER) {
-            part.copy_from_slice(&number.to_le_bytes());
-        }
+        self.block().as_chunks_mut().0.fill(number.to_le_bytes());
     }
 }
 
@@ -57,10 +55,7 @@ impl Buffer {
 /// # Errors
 /// If it is not the same in all of it.
 pub fn number_in(block: &[u8]) -> Result<u64> {
-    let parts: Vec<u64> = block
-        .chunks_exact(NUMBER)
-        .map(|part| part.try_into().map(u64::from_le_bytes).context("a part of a block"))
-        .collect::<Result<_>>()?;
+    let parts: Vec<u64> = block.as_chunks().0.iter().map(|part| u64::from_le_bytes(*part)).collect();
     let first = *parts.first().context("an empty block")?;
     match parts.iter().position(|part| *part != first) {
         Some(at) => bail!("torn: {first} at its start, {} at byte {}", parts[at], at * NUMBER),

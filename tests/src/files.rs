@@ -62,9 +62,7 @@ pub fn make_random(path: &Path, len: u64, seed: u64) -> Result<()> {
     let mut left = len;
     let mut buffer = vec![0u8; CHUNK];
     while left > 0 {
-        for word in buffer.chunks_exact_mut(8) {
-            word.copy_from_slice(&random.next().to_le_bytes());
-        }
+        buffer.as_chunks_mut().0.fill_with(|| random.next().to_le_bytes());
         let part = usize::try_from(left.min(CHUNK as u64))?;
         file.write_all(&buffer[..part]).with_context(|| format!("write {}", path.display()))?;
         left -= part as u64;

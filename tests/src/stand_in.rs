@@ -16,7 +16,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_nbd::{ClientNegotiation, ClientOptions, Membership, NbdClient, NbdError, NbdUri};
 use blkrepl_reactor::ClientSession;
-use fuser::{FileAttr, FileType, ReplyAttr, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite, Request};
+use fuser::{
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, FopenFlags, INodeNo, LockOwner, OpenFlags,
+    ReplyAttr, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite, Request, WriteFlags,
+};
 use serde_json::json;
 
 use crate::cluster::COMMAND_LIMIT;
@@ -162,7 +165,7 @@ impl Machine {
         });
         volume.size.store(volume.request(|_, client| Ok(client.size()))?, SeqCst);
         let file = tempfile::NamedTempFile::new_in(&self.run)?.into_temp_path().keep()?;
-        let mut session = fuser::Session::new(Shown(Arc::clone(&volume)), &file, &[])?;
+        let session = fuser::Session::new(Shown(Arc::clone(&volume)), &file, &fuser::Config::default())?;
         spawn(move || session.run());
         let file = file.to_string_lossy();
         let sector = options.iter().find_map(|it| it.strip_prefix("--block-size=")).unwrap_or("4096");
@@ -256,13 +259,13 @@ impl Shown {
     fn done(&self, reply: ReplyEmpty, send: impl Fn(&mut NbdClient) -> Result<(), NbdError>) {
         match self.0.request(|_, client| send(client)) {
             Ok(()) => reply.ok(),
-            Err(_) => reply.error(libc::EIO),
+            Err(_) => reply.error(Errno::EIO),
         }
     }
 }
 
 impl fuser::Filesystem for Shown {
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let [atime, mtime, ctime, crtime] = [UNIX_EPOCH; 4];
         let [uid, gid, rdev, flags] = [0; 4];
         let size = self.0.size.load(SeqCst);
@@ -291,51 +294,60 @@ impl fuser::Filesystem for Shown {
         reply.attr(&Duration::ZERO, &all);
     }
 
-    fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
-        reply.opened(0, fuser::consts::FOPEN_DIRECT_IO);
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+        reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
     fn read(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        _: u64,
-        at: i64,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        at: u64,
         len: u32,
-        _: i32,
-        _: Option<u64>,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let mut data = vec![0; len as usize];
-        match self.0.request(|_, client| client.read(at as u64, &mut data)) {
+        match self.0.request(|_, client| client.read(at, &mut data)) {
             Ok(()) => reply.data(&data),
-            Err(_) => reply.error(libc::EIO),
+            Err(_) => reply.error(Errno::EIO),
         }
     }
 
     fn write(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        _: u64,
-        at: i64,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        at: u64,
         data: &[u8],
-        _: u32,
-        _: i32,
-        _: Option<u64>,
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.0.request(|_, client| client.write(at as u64, data)) {
+        match self.0.request(|_, client| client.write(at, data)) {
             Ok(()) => reply.written(data.len() as u32),
-            Err(_) => reply.error(libc::EIO),
+            Err(_) => reply.error(Errno::EIO),
         }
     }
 
-    fn fsync(&mut self, _: &Request<'_>, _: u64, _: u64, _: bool, reply: ReplyEmpty) {
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.done(reply, NbdClient::flush);
     }
 
-    fn fallocate(&mut self, _: &Request<'_>, _: u64, _: u64, at: i64, len: i64, _: i32, reply: ReplyEmpty) {
-        self.done(reply, |client| client.write_zeroes(at as u64, len as u32));
+    fn fallocate(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        at: u64,
+        len: u64,
+        _: FallocateFlags,
+        reply: ReplyEmpty,
+    ) {
+        self.done(reply, |client| client.write_zeroes(at, len as u32));
     }
 }

@@ -129,7 +129,7 @@ impl Guest {
         put("compare.sh", &[GUEST, counts::GUEST].concat())?;
         let ports = free_ports::<9>()?;
         let plans: Vec<NodePlan> =
-            (1..=3).zip(ports.chunks_exact(3)).map(|(id, p)| self.node(id, p)).collect();
+            (1..=3).zip(ports.as_chunks::<3>().0).map(|(id, p)| self.node(id, p)).collect();
         for plan in &plans {
             put(&format!("{}.toml", plan.name), &plan.config(&plans, "", "vol0"))?;
         }

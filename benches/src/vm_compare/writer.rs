@@ -126,9 +126,7 @@ impl Writer {
 
     fn write(&mut self, block: u64, number: u64) -> io::Result<()> {
         let buffer = aligned(&mut self.buffer);
-        for word in buffer.chunks_exact_mut(8) {
-            word.copy_from_slice(&number.to_le_bytes());
-        }
+        buffer.as_chunks_mut().0.fill(number.to_le_bytes());
         self.file.write_all_at(buffer, offset(block))
     }
 
@@ -161,8 +159,7 @@ impl Writer {
             }
             let buffer = aligned(&mut self.buffer);
             file.read_exact_at(buffer, offset(block))?;
-            let mut words =
-                buffer.chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().unwrap_or_default()));
+            let mut words = buffer.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
             let first = words.next().unwrap_or_default();
             // One that failed and is there all the same is newer than what was acknowledged.
             if first < *acked || words.any(|word| word != first) {

@@ -5,7 +5,6 @@
 //! but speed depends on the sentry: if it is killed, hangs or reaches no node, the lease runs out.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io::BufRead;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
@@ -57,9 +56,9 @@ pub struct Sentry(Option<Child>);
 
 impl Sentry {
     /// Keeps a sentry running from the moment at which it would be of use. A witness needs none.
-    pub async fn keep(&mut self, cluster: &Cluster) -> Infallible {
+    pub async fn keep(&mut self, cluster: &Cluster) -> ! {
         if cluster.config.kind == NodeKind::Witness {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         let mut pause = RESTART_INTERVAL.0;
         loop {
@@ -81,7 +80,7 @@ impl Sentry {
     }
 
     /// Starts one sentry, and gives it each change of its orders until it fails.
-    async fn instruct(&mut self, cluster: &Cluster) -> Result<Infallible> {
+    async fn instruct(&mut self, cluster: &Cluster) -> Result<!> {
         let mut states = cluster.control.cluster_state();
         while cluster.control.end_notice().is_none() {
             states.changed().await?;

@@ -6,7 +6,6 @@
 //! then the control plane. Threads: one for the node's tasks, one for handshakes with peers, one for the control
 //! plane's store, the reactors, and those of tokio's pool while files are opened or made.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -348,7 +347,7 @@ async fn follow(cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<A
 }
 
 /// Gives the NBD server its limits after each reload.
-async fn follow_limits(config: &LiveConfig, server: Option<&Server>) -> Infallible {
+async fn follow_limits(config: &LiveConfig, server: Option<&Server>) -> ! {
     let mut configs = config.watch();
     loop {
         let limits = configs.borrow_and_update().nbd;

@@ -59,9 +59,9 @@ pub(crate) async fn compare(
     let own = hashes_of(&bytes, key);
     let mut own = blocks_in(&readable).zip(own.chunks(HASH_LEN)).peekable();
     let mut bits = [(); 2].map(|()| vec![0; (hashes.len() / HASH_LEN).div_ceil(8)]);
-    for (at, (block, far)) in blocks_in(runs).zip(hashes.chunks_exact(HASH_LEN)).enumerate() {
+    for (at, (block, far)) in blocks_in(runs).zip(hashes.as_chunks::<HASH_LEN>().0).enumerate() {
         let hash = own.next_if(|(own, _)| *own == block).map(|(_, hash)| hash);
-        bits[0][at / 8] |= u8::from(hash != Some(far)) << (at % 8);
+        bits[0][at / 8] |= u8::from(hash != Some(far.as_slice())) << (at % 8);
         bits[1][at / 8] |= u8::from(hash.is_none()) << (at % 8);
     }
     Ok(bits)

@@ -1,7 +1,6 @@
 //! One connection between the sites: the greeting, and then *rounds*. In each round both sites tell their standings,
 //! and each derives its part from the same two.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Outline, Pairing, RecoveryPoint, Role, Step};
@@ -195,7 +194,7 @@ fn reaction(own: &Mirror, far: &Standing) -> Option<Step> {
 }
 
 impl<S: Site, L: Link> Session<'_, S, L> {
-    async fn rounds(&mut self) -> Result<Infallible> {
+    async fn rounds(&mut self) -> Result<!> {
         let begun = self.site.now();
         // The first round of a session has no errands, so that one which always fails cannot keep the passes away. But
         // a pass that has met a bad block needs the errand that heals it.

@@ -162,7 +162,7 @@ impl DiskOperation {
     fn sums(&self, wants: &[SumKind], buffers: &mut Buffers, block: usize) -> SumValues {
         match self {
             Self::Read { transfer, .. } | Self::Write(transfer) if wants == [SumKind::Hash] => {
-                SumValues::from_slice(&buffers.hashes(transfer.span.buf)[..transfer.span.len / block])
+                SumValues::from(&buffers.hashes(transfer.span.buf)[..transfer.span.len / block])
             }
             Self::Read { transfer, .. } | Self::Write(transfer) => {
                 sums_of(wants, buffers.bytes(transfer.span.buf)[..transfer.span.len].chunks(block))

@@ -3,7 +3,7 @@
 //! Pure: the offsets follow from the seed alone. It uses no server and no clock.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// The order of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

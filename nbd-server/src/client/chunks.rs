@@ -132,7 +132,9 @@ fn extents(mut collected: &[u8], id: u32) -> Option<impl Iterator<Item = (u64, u
         (payload, collected) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
         let (found, descriptors) = payload.split_first_chunk()?;
         if u32::from_be_bytes(*found) == id {
-            return Some(descriptors.chunks_exact(8).map(|pair| (u64::from(be32(pair, 0)), be32(pair, 4))));
+            return Some(
+                descriptors.as_chunks::<8>().0.iter().map(|pair| (u64::from(be32(pair, 0)), be32(pair, 4))),
+            );
         }
     }
 }

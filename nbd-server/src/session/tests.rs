@@ -397,10 +397,10 @@ fn statuses_of(mut session: Session, request: &FrontRequest, extents: &[Extent])
         assert_eq!(be16(bytes, 4), flags, "the last chunk says so, no other does");
         let list: Vec<(u64, u64)> = if extended {
             assert_eq!(be32(payload, 4) as usize * 16 + 8, len, "the count is that of the descriptors");
-            payload[8..].chunks_exact(16).map(|d| (be64(d, 0), be64(d, 8))).collect()
+            payload[8..].as_chunks::<16>().0.iter().map(|d| (be64(d, 0), be64(d, 8))).collect()
         } else {
             assert!(len > 4 && (len - 4).is_multiple_of(8));
-            payload[4..].chunks_exact(8).map(|d| (be32(d, 0).into(), be32(d, 4).into())).collect()
+            payload[4..].as_chunks::<8>().0.iter().map(|d| (be32(d, 0).into(), be32(d, 4).into())).collect()
         };
         found.push((be32(payload, 0), list));
         bytes = rest;

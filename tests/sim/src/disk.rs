@@ -11,7 +11,6 @@ mod store;
 mod sums;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 
 use blkrepl_core::meta::{
     Area, DataIdentity, Image, Layout, META_PAGE_LEN, PagedBitmap, STORE_META_START, SUPERBLOCK_LEN,
@@ -409,7 +408,7 @@ impl Disk {
         self.meta.len() as u64
     }
 
-    fn reader(meta: &[u8]) -> impl FnMut(u64, &mut [u8]) -> Result<(), Infallible> {
+    fn reader(meta: &[u8]) -> impl FnMut(u64, &mut [u8]) -> Result<(), !> {
         move |offset, out| {
             let from = at(offset).min(meta.len());
             let there = (meta.len() - from).min(out.len());

@@ -225,8 +225,7 @@ impl World {
     /// A connection breaks: of what is under way some is lost, and both ends hear of it.
     pub(crate) fn break_conn(&mut self, conn: usize, keep: u64) {
         self.conns[conn].is_broken = true;
-        for side in 0..2 {
-            let sent = &mut self.conns[conn].sent[side];
+        for sent in &mut self.conns[conn].sent {
             let kept = sent.len() * crate::content::at(keep) / 1000;
             sent.truncate(kept);
         }

@@ -2,7 +2,7 @@
 //! Never reads a clock or the system's randomness.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// Numbers that follow from a seed.
 #[derive(Clone, Debug)]

@@ -43,7 +43,7 @@ impl Cache {
     /// Writes whole sectors, to the medium if `through`.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8], through: bool) -> io::Result<()> {
         let first = offset / SECTOR as u64;
-        for (sector, piece) in (first..).zip(bytes.chunks_exact(SECTOR)) {
+        for (sector, piece) in (first..).zip(bytes.as_chunks::<SECTOR>().0) {
             if through {
                 self.volatile.remove(&sector);
                 continue;

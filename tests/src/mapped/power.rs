@@ -143,7 +143,7 @@ struct Block([u8; BLOCK]);
 impl Block {
     fn of(number: u64) -> Self {
         let mut block = Self([0; BLOCK]);
-        block.0.chunks_exact_mut(8).for_each(|word| word.copy_from_slice(&number.to_le_bytes()));
+        block.0.as_chunks_mut().0.fill(number.to_le_bytes());
         block
     }
 

@@ -323,7 +323,7 @@ mod tests {
                 times.swap(i, usize::try_from(random.below(i as u64 + 1)).unwrap());
             }
             let ops: Vec<HistoryOp> = (0..total)
-                .zip(times.chunks_exact(2))
+                .zip(times.as_chunks::<2>().0)
                 .map(|(index, pair)| {
                     let start = pair[0].min(pair[1]);
                     let end = pair[0].max(pair[1]);

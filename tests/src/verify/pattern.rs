@@ -109,7 +109,7 @@ impl Pattern {
     pub fn read(&self, unit: u64, bytes: &[u8]) -> Result<Value, Damage> {
         assert_eq!(bytes.len(), self.unit_len, "a unit has {} bytes", self.unit_len);
         let mut first = None;
-        for (record, piece) in bytes.chunks_exact(RECORD_LEN).enumerate() {
+        for (record, piece) in bytes.as_chunks::<RECORD_LEN>().0.iter().enumerate() {
             let value = self.read_record(unit, record, piece)?;
             let first = *first.get_or_insert(value);
             if value != first {
@@ -124,10 +124,8 @@ impl Pattern {
             return Ok(Value::Zero);
         }
         let mut words = [0u64; RECORD_LEN / 8];
-        for (word, bytes) in words.iter_mut().zip(piece.chunks_exact(8)) {
-            let mut le = [0; 8];
-            le.copy_from_slice(bytes);
-            *word = u64::from_le_bytes(le);
+        for (word, bytes) in words.iter_mut().zip(piece.as_chunks().0) {
+            *word = u64::from_le_bytes(*bytes);
         }
         let [magic, run, its_unit, number, its_record, ..] = words;
         if magic != MAGIC {

@@ -6,7 +6,6 @@ mod kubelet;
 pub mod messages;
 mod node;
 
-use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -58,7 +57,7 @@ impl Services {
             let services = Arc::clone(&services);
             let path = request.uri().path().to_owned();
             let call = service_fn(move |request| Arc::clone(&services).call(path.clone(), request));
-            async move { Ok::<_, Infallible>(tonic::server::Grpc::new(Undecoded).unary(call, request).await) }
+            async move { Ok::<_, !>(tonic::server::Grpc::new(Undecoded).unary(call, request).await) }
         });
         RUNTIME.spawn(
             tonic::transport::Server::builder().serve_with_incoming(route, UnixListenerStream::new(listener)),

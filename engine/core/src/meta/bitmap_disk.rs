@@ -113,7 +113,7 @@ impl PagedBitmap {
             let chunk = GROUPS_PER_READ.min(bitmap.place.adjacent(group));
             let buffer = &mut buffer[..PAIR_LEN * chunk as usize];
             read_at(bitmap.place.group_offset(group, 0), buffer)?;
-            for pair in buffer.chunks_exact(PAIR_LEN) {
+            for pair in buffer.as_chunks::<PAIR_LEN>().0 {
                 damaged = damaged.saturating_add(bitmap.decode_group(group, pair));
                 group += 1;
             }

@@ -51,8 +51,8 @@ impl GroupBits {
     /// dropped.
     pub(super) fn from_pages(len: u32, pages: &[Option<PageWords>; PAGES_PER_GROUP]) -> Self {
         let mut words = [0; GROUP_WORDS];
-        for (part, page) in words.chunks_exact_mut(PAGE_WORDS).zip(pages) {
-            part.copy_from_slice(page.as_ref().unwrap_or(&[u64::MAX; PAGE_WORDS]));
+        for (part, page) in words.as_chunks_mut().0.iter_mut().zip(pages) {
+            *part = page.unwrap_or([u64::MAX; PAGE_WORDS]);
         }
         let mut group = Self::clear(len);
         for (word, mask) in masks(len, GROUP_BITS - len) {

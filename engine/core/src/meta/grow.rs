@@ -101,14 +101,15 @@ mod tests {
     type File = BTreeMap<u64, Vec<u8>>;
 
     fn write(file: &mut File, (offset, bytes): (u64, Vec<u8>)) {
-        for (at, group) in (offset..).step_by(META_GROUP_LEN).zip(bytes.chunks_exact(META_GROUP_LEN)) {
+        for (at, group) in (offset..).step_by(META_GROUP_LEN).zip(bytes.as_chunks::<META_GROUP_LEN>().0) {
             file.insert(at, group.to_vec());
         }
     }
 
     fn read(file: &File, slots: &[ReplicaSlot]) -> Image {
         let mut read_at = |offset: u64, buffer: &mut [u8]| {
-            for (at, piece) in (offset..).step_by(META_GROUP_LEN).zip(buffer.chunks_exact_mut(META_GROUP_LEN))
+            for (at, piece) in
+                (offset..).step_by(META_GROUP_LEN).zip(buffer.as_chunks_mut::<META_GROUP_LEN>().0)
             {
                 piece.copy_from_slice(file.get(&at).map_or(&[0; META_GROUP_LEN], Vec::as_slice));
             }

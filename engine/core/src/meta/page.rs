@@ -84,8 +84,8 @@ impl PageAddress {
     pub(super) fn encode(&self, stamp: Stamp, words: &PageWords) -> [u8; META_PAGE_LEN] {
         let mut page = [0; META_PAGE_LEN];
         page[..PAGE_HEADER_LEN].copy_from_slice(&self.header(stamp));
-        for (bytes, word) in page[AT_BITS..].chunks_exact_mut(8).zip(words) {
-            bytes.copy_from_slice(&word.to_le_bytes());
+        for (bytes, word) in page[AT_BITS..].as_chunks_mut().0.iter_mut().zip(words) {
+            *bytes = word.to_le_bytes();
         }
         let crc = self.crc(&page);
         page[AT_CRC..AT_BITS].copy_from_slice(&crc.to_le_bytes());
@@ -109,8 +109,8 @@ impl PageAddress {
             return None;
         }
         let mut words = [0; PAGE_WORDS];
-        for (word, bytes) in words.iter_mut().zip(page[AT_BITS..].chunks_exact(8)) {
-            *word = u64::from_le_bytes(bytes.try_into().ok()?);
+        for (word, bytes) in words.iter_mut().zip(page[AT_BITS..].as_chunks().0) {
+            *word = u64::from_le_bytes(*bytes);
         }
         Some((stamp, words))
     }

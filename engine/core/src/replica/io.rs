@@ -285,7 +285,7 @@ pub enum SumsOp {
 }
 
 /// For each kind of sum that was wanted, in that order, the value of each of some blocks.
-pub type SumValues = SmallVec<[u32; 4]>;
+pub type SumValues = SmallVec<u32, 4>;
 
 /// Why a disk operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use blkrepl_cluster::mirrors::{Change, FarNode, Mirror, Outline, OutlinedVolume}
 use blkrepl_core::types::{Fingerprint, LineageId, VolumeId};
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::{ChangeSet, PointId};
-use rand_xoshiro::rand_core::RngCore;
+use rand_xoshiro::rand_core::Rng as _;
 
 use super::volume::Volume as Model;
 use super::world::{World, index_of};

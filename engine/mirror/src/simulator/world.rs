@@ -6,7 +6,7 @@ use blkrepl_cluster::mirrors::{Change, Mirror, Role, Start, Step};
 use blkrepl_core::types::VolumeId;
 use blkrepl_snapshots::PointId;
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::RngCore;
+use rand_xoshiro::rand_core::Rng as _;
 
 use super::volume::{Volume, trimmed};
 use crate::{Report, Result, TroubleKind};

@@ -3,7 +3,6 @@
 //! stop.
 
 use std::fs::File;
-use std::io;
 use std::ops::Bound;
 
 use redb::backends::FileBackend;
@@ -29,8 +28,8 @@ impl Backend {
         Ok(match file {
             DatabaseFile::Os(file) => {
                 let room = file.try_clone().map_err(redb::Error::Io)?;
-                let file = FileBackend::new(file)?;
-                reserve(&room, file.len().map_err(redb::Error::Io)?);
+                let file = FileBackend::new(file);
+                reserve(&room, room.metadata().map_err(redb::Error::Io)?.len());
                 Self::Os(file, room)
             }
             DatabaseFile::Other(file) => Self::Other(file),
@@ -48,46 +47,46 @@ fn reserve(file: &File, len: u64) {
 
 /// A `Backend::Other` has only one user, so every lock on it succeeds.
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         match self {
             Self::Os(file, _) => file.len(),
-            Self::Other(file) => file.size(),
+            Self::Other(file) => Ok(file.size()?),
         }
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         match self {
             Self::Os(file, _) => file.read(offset, out),
-            Self::Other(file) => file.read(offset, out),
+            Self::Other(file) => Ok(file.read(offset, out)?),
         }
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         match self {
             Self::Os(file, room) => {
                 file.set_len(len)?;
                 reserve(room, len);
                 Ok(())
             }
-            Self::Other(file) => file.set_len(len),
+            Self::Other(file) => Ok(file.set_len(len)?),
         }
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         match self {
             Self::Os(file, _) => file.sync_data(),
-            Self::Other(file) => file.sync(),
+            Self::Other(file) => Ok(file.sync()?),
         }
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         match self {
             Self::Os(file, _) => file.write(offset, data),
-            Self::Other(file) => file.write(offset, data),
+            Self::Other(file) => Ok(file.write(offset, data)?),
         }
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         match self {
             Self::Os(file, _) => file.close(),
             Self::Other(_) => Ok(()),

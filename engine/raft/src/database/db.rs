@@ -317,7 +317,7 @@ impl Db {
         let txn = self.db.begin_read()?;
         let table = txn.open_table(LOG)?;
         let mut out = Vec::new();
-        for item in table.range(range)? {
+        for item in table.range((range.start_bound().cloned(), range.end_bound().cloned()))? {
             let (index, bytes) = item?;
             let entry: Entry = codec::decode(bytes.value())?;
             if entry.log_id.index != index.value() {

@@ -173,21 +173,21 @@ impl Disk {
 struct FaultBackend(Arc<Mutex<Disk>>);
 
 impl StorageBackend for FaultBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().unwrap().volatile.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let disk = self.0.lock().unwrap();
         let end = offset as usize + out.len();
         let Some(data) = disk.volatile.get(offset as usize..end) else {
-            return Err(ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(ErrorKind::UnexpectedEof).into());
         };
         out.copy_from_slice(data);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         disk.step()?;
         disk.volatile.resize(len as usize, 0);
@@ -197,7 +197,7 @@ impl StorageBackend for FaultBackend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         disk.step()?;
         disk.durable = disk.volatile.clone();
@@ -205,7 +205,7 @@ impl StorageBackend for FaultBackend {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         let failed = disk.step();
         // A write that fails is torn: the first half of its bytes is written.
@@ -216,7 +216,7 @@ impl StorageBackend for FaultBackend {
         }
         disk.volatile[offset as usize..end].copy_from_slice(data);
         disk.unsynced.push((offset, data.to_vec()));
-        failed
+        Ok(failed?)
     }
 
     fn try_lock_range(&self, _: std::ops::Bound<u64>, _: std::ops::Bound<u64>) -> Result<bool, BackendError> {

@@ -75,7 +75,7 @@ pub(super) async fn serve(inner: Arc<Inner>, mut listener: Box<dyn ControlListen
     let mut connections = TaskSet::default();
     // The open connections, in order of arrival.
     let mut open: BTreeMap<u64, (AbortHandle, Activity)> = BTreeMap::new();
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let accepted = listener.accept().await;
         connections.reap();
         if open.len() >= CONNECTIONS_MAX {

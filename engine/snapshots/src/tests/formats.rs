@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use blkrepl_core::types::{STORE_OFFSET, Store, VOLUME_SIZE_MAX};
 use blkrepl_core::wire::Run;
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 use super::rig::{Rig, table};
 use crate::layout::{BLOCK, Layout, SECTION_SLOTS};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 use super::rig::{CHUNK, Rig, point};
 use crate::{Command, NewPoint, Notice, PointId, PointKind};

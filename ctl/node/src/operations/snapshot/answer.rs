@@ -102,7 +102,7 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Offer { start, content } => {
                 let bytes = BASE64_STANDARD.decode(content).map_err(Refusal::invalid)?;
                 let handle = self.volumes.handle(volume);
-                for (at, block) in (0..).zip(bytes.chunks_exact(BLOCK_SIZE_DEFAULT as usize)) {
+                for (at, block) in (0..).zip(bytes.as_chunks::<{ BLOCK_SIZE_DEFAULT as usize }>().0) {
                     handle.iter().for_each(|handle| {
                         handle.offer(BlockIndex(start.saturating_add(at)), block.to_vec())
                     });

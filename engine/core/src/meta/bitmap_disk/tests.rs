@@ -1,8 +1,6 @@
 //! Property tests of [`PagedBitmap`]: its operations against a `Vec<bool>`, and how it reads torn, lost, damaged and
 //! misplaced pages from a simulated disk.
 
-use std::convert::Infallible;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -78,7 +76,7 @@ impl Disk {
             assert!(buffer.len() <= 1 << 20);
             let at = usize::try_from(offset - self.start).unwrap();
             buffer.copy_from_slice(&self.bytes[at..at + buffer.len()]);
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         };
         PagedBitmap::decode(area, bits, volume, &layout(bits), &mut read_at).unwrap()
     }
@@ -585,7 +583,7 @@ fn an_intent_map_of_zeroes_is_damage() {
     let disk = Disk { start: place.offset(), bytes: vec![0; usize::try_from(place.byte_len()).unwrap()] };
     let mut read_at = |_: u64, buffer: &mut [u8]| {
         buffer.copy_from_slice(&disk.bytes);
-        Ok::<_, Infallible>(())
+        Ok::<_, !>(())
     };
     let (read, damaged) =
         PagedBitmap::decode(Area::Intent, place.bits(), VOLUME, &layout(500), &mut read_at).unwrap();

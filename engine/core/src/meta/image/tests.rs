@@ -28,7 +28,7 @@ impl File {
 
     fn reader(&self) -> impl FnMut(u64, &mut [u8]) -> std::io::Result<()> {
         |offset, buffer| {
-            for (at, piece) in (offset..).step_by(4096).zip(buffer.chunks_exact_mut(4096)) {
+            for (at, piece) in (offset..).step_by(4096).zip(buffer.as_chunks_mut::<4096>().0) {
                 match self.0.get(&at) {
                     Some(bytes) => piece.copy_from_slice(bytes),
                     None => piece.fill(0),

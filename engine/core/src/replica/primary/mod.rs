@@ -103,7 +103,7 @@ impl Planned {
 }
 
 /// The parts of a write. Only a zero request can have several: partial blocks at its ends, and whole blocks between.
-type WritePlan = SmallVec<[Planned; 1]>;
+type WritePlan = SmallVec<Planned, 1>;
 
 /// The processing stage of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,8 +8,6 @@
 //! write tells every receiver to do the same [R12]. While this replica is, or could be, the only member, a write is
 //! stable before it is acknowledged [R14].
 
-use smallvec::smallvec;
-
 use super::node_set::NodeSet;
 use super::{Asker, Op, Planned, Primary, Reach, Request, Stage, Terms, WritePart, WritePlan};
 use crate::mutation::{Mutation, mutated};
@@ -34,7 +32,7 @@ impl Primary {
         if let ClientOp::Write(payload) = op.request.op {
             let head = offset_in_block(start, block_size);
             let tail = offset_in_block(op.blocks.end() * block_size - end, block_size);
-            op.plan = smallvec![Planned::new(op.blocks, Some(payload), head, tail)];
+            op.plan = [Planned::new(op.blocks, Some(payload), head, tail)].into();
         } else {
             op.plan = plan_zeroes(start, end, block_size);
         }
@@ -487,7 +485,7 @@ fn plan_zeroes(start: u64, end: u64, block_size: u64) -> WritePlan {
     let head = offset_in_block(start, block_size);
     let tail = offset_in_block((last + 1) * block_size - end, block_size);
     if first == last && (head > 0 || tail > 0) {
-        return smallvec![Planned::new(block(first), None, head, tail)];
+        return [Planned::new(block(first), None, head, tail)].into();
     }
     if head > 0 {
         plan.push(Planned::new(block(first), None, head, 0));

@@ -24,8 +24,7 @@ pub(super) fn blocks_of(group: u64) -> BlockRange {
 
 /// The places in `group` of those of `blocks` that lie in it.
 pub(super) fn places_in(group: u64, blocks: BlockRange) -> Range<usize> {
-    let place =
-        |block: u64| block.saturating_sub(group * PER_GROUP).try_into().map_or(GROUP_SUMS, |n: usize| n);
+    let place = |block: u64| usize::try_from(block.saturating_sub(group * PER_GROUP)).unwrap_or(GROUP_SUMS);
     place(blocks.start.0).min(GROUP_SUMS)..place(blocks.end()).min(GROUP_SUMS)
 }
 

@@ -39,7 +39,7 @@ mod scenarios_verify;
 mod world;
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 pub(super) use disk::TestDisk;
 pub(super) use history::History;

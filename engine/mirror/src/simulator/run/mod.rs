@@ -12,7 +12,7 @@ use blkrepl_cluster::mirrors::{
 };
 use blkrepl_core::types::VolumeId;
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 use super::link::{End, Wire};
 use super::node::{Node, nodes_of};

@@ -5,7 +5,6 @@
 //! writes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 
@@ -33,14 +32,15 @@ impl Rig {
     /// Reads the file, as a restart at this moment would.
     pub(in crate::replica) fn read(&self) -> Image {
         let mut read_at = |offset: u64, buffer: &mut [u8]| {
-            for (at, piece) in (offset..).step_by(META_GROUP_LEN).zip(buffer.chunks_exact_mut(META_GROUP_LEN))
+            for (at, piece) in
+                (offset..).step_by(META_GROUP_LEN).zip(buffer.as_chunks_mut::<META_GROUP_LEN>().0)
             {
                 match self.file.get(&at) {
                     Some(bytes) => piece.copy_from_slice(bytes),
                     None => piece.fill(0),
                 }
             }
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         };
         let image = Image::read(&mut read_at, &self.slots).unwrap();
         assert_eq!((image.trust, image.damaged_pages), (SuperblockTrust::Sound, 0));
