@@ -118,6 +118,29 @@ fn has_finding(fleet: &Fleet, kind: &str, words: &str) -> Result<()> {
 }
 
 #[test]
+fn an_undrain_ends_the_emptying_of_its_node_unless_it_follows_the_drain_of_a_reboot() {
+    with_fleet("jobs_undrain", |fleet| {
+        found(fleet)?;
+        fleet.json("n1", &format!("volume create db {VOLUME} --replicas n1,n2"))?;
+        lies_on(fleet, "db", &["n1", "n2"])?;
+        // Nothing can be copied from a demoted volume.
+        must(fleet, "n3", "volume demote db")?;
+        for is_rebooted in [false, true] {
+            begin(fleet, &json!({"op": "node_empty", "node": "n2"}))?;
+            if is_rebooted {
+                must(fleet, "n3", "node drain n2")?;
+            }
+            must(fleet, "n3", "node undrain n2")?;
+            let jobs = fleet.json("n3", "job list")?;
+            let job = items(&jobs).iter().rfind(|job| job["command"] == "node empty n2").context("no job")?;
+            ensure!((job["state"] != "cancelled") == is_rebooted, "{jobs}");
+            ensure!((fleet.json("n3", "node show n2")?["duty"] == "drained") == is_rebooted);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
     with_fleet("jobs_move", |fleet| {
         found(fleet)?;
@@ -140,8 +163,6 @@ fn jobs_that_move_replicas_outlive_their_commands_and_the_leader() {
             fleet.json("n3", "node undrain n2")?;
             must(fleet, "n3", "volume demote db")?;
             begin(fleet, &request)?;
-            // As at the end of a script that reboots the node.
-            must(fleet, "n3", "node undrain n2")?;
             outlive(fleet, line, |fleet| promote(fleet))?;
         }
         must(fleet, "n3", &format!("volume create later {VOLUME} --copies 2"))?;

@@ -8,7 +8,7 @@ use blkrepl_api::health::{listed, what_stops};
 use blkrepl_api::request::NodeDrain;
 use blkrepl_api::{Done, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::forecast::is_quorum;
-use blkrepl_cluster::jobs::Task;
+use blkrepl_cluster::jobs::{Job, Task};
 use blkrepl_cluster::planner::{Needs, Relief, no_relief};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level, NodeKind};
 use blkrepl_core::types::NodeId;
@@ -71,9 +71,11 @@ pub(crate) async fn drain(runner: &Arc<JobRunner>, request: &NodeDrain) -> Resul
     if state.does_full_part(id) {
         return mark(runner, &command, id, force).await;
     }
+    // The record of this drain tells `undrain` that the node was only rebooted.
+    let needs_record = emptying_job(&state, id).is_some_and(|job| !was_drained_during(&state, job));
     let stage = match runner.resume(&command).await? {
         Some(stage) => stage,
-        None if runner.is_achieved(&Task::Drain(id)).await? => Stage::Finished,
+        None if !needs_record && runner.is_achieved(&Task::Drain(id)).await? => Stage::Finished,
         None => runner.begin(&command, Task::Drain(id)).await?,
     };
     match stage {
@@ -177,14 +179,22 @@ fn other_drained_voters(runner: &JobRunner, name: &str) -> String {
     format!(". The drained nodes {} must not all be down at once, or the quorum is lost", drained.join(", "))
 }
 
-/// Makes a drained node fully available again, and cancels its jobs, unless a job empties it. Its former volumes stay
-/// where they are.
+fn emptying_job(state: &ClusterState, id: NodeId) -> Option<&Job> {
+    state.jobs.running().find(|job| matches!(job.order.task, Task::EmptyNode { node, .. } if node == id))
+}
+
+/// True if an operator has drained the node of a job after that job had begun.
+fn was_drained_during(state: &ClusterState, job: &Job) -> bool {
+    let drain = job.order.task.node().map(Task::Drain);
+    state.jobs.all.iter().any(|later| later.id > job.id && Some(&later.order.task) == drain.as_ref())
+}
+
+/// Makes a drained node fully available again, and cancels its jobs. Its former volumes stay where they are.
 pub(crate) async fn undrain(runner: &JobRunner, name: &str) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let id = find_node(&state, name)?;
-    // A script that reboots the node ends with this command, and must not throw hours of copying away.
-    let empties = |task: &Task| matches!(task, Task::EmptyNode { node, .. } if *node == id);
-    if let Some(job) = state.jobs.running().find(|job| empties(&job.order.task)) {
+    // A script that drains and reboots the node ends with this command, and must not throw hours of copying away.
+    if let Some(job) = emptying_job(&state, id).filter(|job| was_drained_during(&state, job)) {
         runner.cluster.check_current().await?;
         return Ok(Done::of_cluster(format!(
             "{name} stays drained, because job {0}, `{1}`, empties it. To use {name} again, type `blkrepl job cancel \
