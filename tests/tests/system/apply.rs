@@ -100,7 +100,9 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         ensure!(plain == FILE.replace("http://127.0.0.1:1/s3cret", "(hidden)"), "{plain}");
         let odd =
             format!("{plain}\n[volume.odd]\nsize = '1MiB'\nreplicas = ['n1']\nstorage.n1 = '/dev/null'\n");
-        refused(&apply(&odd, "--dry-run")?, &["/dev/null", "nothing was changed"])?;
+        for flags in ["--dry-run", ""] {
+            refused(&apply(&odd, flags)?, &["/dev/null", "nothing was changed", "`blkrepl volume create`"])?;
+        }
         let wider =
             plain.replace("replicas = [\"n1\"]", "replicas = [\"n1\", \"n2\"]\nstorage.n2 = '/dev/null'");
         refused(&apply(&wider, "--dry-run")?, &["/dev/null"])?;

@@ -78,7 +78,16 @@ pub(super) fn fit_to_client(steps: &mut [Step], name: &str) -> Result<(), Refusa
 /// Sends a dry run, and fails if the node refuses it.
 pub(super) fn try_out(invocation: &Invocation, trial: &Request) -> Result<(), Refusal> {
     let answer = client::ask_as::<Done>(&invocation.socket, trial, ANSWER_TIMEOUT).map_err(Refusal::from);
-    answer.map(drop).map_err(|refusal| refusal.reworded(|why| format!("{why}\nnothing was changed")))
+    let options = match trial {
+        Request::VolumeCreate(new) if !new.disks.is_empty() => {
+            "; the options are those of `blkrepl volume create`"
+        }
+        Request::ReplicaAdd(new) if new.disk.is_some() => {
+            "; the options are those of `blkrepl volume add-replica`"
+        }
+        _ => "",
+    };
+    answer.map(drop).map_err(|refusal| refusal.reworded(|why| format!("{why}\nnothing was changed{options}")))
 }
 
 /// Takes the steps until one fails. `tell` gets the result of each.

@@ -428,6 +428,8 @@ fn the_pool_of_a_file_binds_repairs_and_a_move_into_one_zone_is_foretold() {
             serde_json::from_value(json!({"copies": 2, "nodes": [], "pool": pool})).ok();
         assert_eq!(steps(&present, &file("copies = 2"), false), expected);
     }
+    let narrow = "[pool.q]\nn1.dir = '/q'\n[volume.v]\nsize = '1MiB'\npool = 'q'\ncopies = 2";
+    assert!(refusal(&present, narrow, false).contains("2 copies need 2 nodes with pool q, and it has 1"));
     present.status.volumes[0].wish = serde_json::from_value(json!({"copies": 2, "nodes": []})).ok();
     for node in [0, 1, 3] {
         let room = json!({"size_bytes": 4 << 20, "free_bytes": 4 << 20, "promised_bytes": 0});

@@ -71,18 +71,17 @@ pub(super) fn create(draft: &mut Draft<'_>) {
     }
 }
 
-/// True if the nodes are to judge new replicas, because only they know their disks. The real run does without, since
-/// it would examine each disk twice.
-fn may_try(draft: &Draft<'_>) -> bool {
-    draft.options.is_dry_run && draft.present.status.feature_level >= u32::from(Level::JOBS)
+/// True if the nodes are to judge a new replica, because only they know their disks. The real run would examine each
+/// place twice, so it asks only about a disk that the file names, which may hold data.
+fn may_try(draft: &Draft<'_>, names_disk: bool) -> bool {
+    (draft.options.is_dry_run || names_disk) && draft.present.status.feature_level >= u32::from(Level::JOBS)
 }
 
 fn try_creations(draft: &mut Draft<'_>) {
-    if !may_try(draft) {
-        return;
-    }
     for step in &draft.plan.steps {
-        if let Step::Create(request) = step {
+        if let Step::Create(request) = step
+            && may_try(draft, !request.disks.is_empty())
+        {
             draft.plan.trials.push(VolumeCreate { dry_run: true, ..request.clone() }.into());
         }
     }
@@ -193,7 +192,10 @@ fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
         dry_run: false,
     };
     let has_its_places = draft.target.pools == draft.present.setup.pools;
-    if may_try(draft) && has_its_places && draft.present.setup.volumes.contains_key(name) {
+    if may_try(draft, request.disk.is_some())
+        && has_its_places
+        && draft.present.setup.volumes.contains_key(name)
+    {
         draft.plan.trials.push(ReplicaAdd { dry_run: true, ..request.clone() }.into());
     }
     draft.step(Step::OnVolume(name.into(), request.into()));
@@ -298,8 +300,14 @@ fn move_replicas(
         new.copies.filter(|wanted| usize::from(*wanted) != copies || names_all || pool.is_some())
     {
         if let Some(pool) = &pool {
-            if !draft.target.pools.contains_key(pool) {
-                draft.places.wrong(&["volume", name, "pool"], format!("no pool is named '{pool}'"));
+            match draft.target.pools.get(pool).map(BTreeMap::len) {
+                None => draft.places.wrong(&["volume", name, "pool"], format!("no pool is named '{pool}'")),
+                Some(nodes) if nodes < wanted.into() => {
+                    let why =
+                        format!("{wanted} copies need {wanted} nodes with pool {pool}, and it has {nodes}");
+                    draft.places.wrong(&["volume", name, "pool"], why);
+                }
+                Some(_) => {}
             }
             pools::check_not_emptied(draft, name, pool);
         }
