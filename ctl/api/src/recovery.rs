@@ -301,6 +301,13 @@ fn node_dies(status: &StatusView, service: Option<&str>, volumes: &[&VolumeView]
             format!("only {only} has the newest data of {}", volume.name),
         );
     }
+    let has_bad_blocks = |volume: &VolumeView| {
+        volume.replicas.iter().flat_map(|it| &it.checksums).any(|sums| sums.bad_blocks > 0)
+    };
+    if let Some(volume) = volumes.iter().find(|volume| has_bad_blocks(volume)) {
+        let text = format!("not all data, because {} has bad blocks; see `blkrepl health`", volume.name);
+        return answer(Severity::Bad, "bad blocks", text);
+    }
     let fatal = losses.iter().filter(|(_, loss)| {
         loss.quorum
             || service.is_some_and(|name| loss.services.contains_key(name))
@@ -414,6 +421,7 @@ mod tests {
         assert_eq!(cells(&status), "true | goes on | all is lost | all is lost");
         assert!(cells(&samples::with(Some(FindingKind::NoTakeover))).contains("may stop"));
         assert!(cells(&samples::with(Some(FindingKind::Degraded))).contains("lost with n1"));
+        assert!(cells(&samples::with(Some(FindingKind::BadBlocks))).contains("bad blocks"));
         status.mirrors.push(mirror(MirrorRole::Source, Some(45)));
         assert_eq!(cells(&status), "true | goes on | all is lost | mirror 45 s old, not proven");
         status.mirrors.clear();

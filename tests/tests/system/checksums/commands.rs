@@ -99,6 +99,22 @@ fn a_wrong_block_is_healed_when_it_is_read_or_verified_and_its_disk_is_named() {
 }
 
 #[test]
+fn a_bad_block_heals_by_itself_when_the_replica_with_its_content_is_back() {
+    with_cluster("checksums_back", options(), |cluster| {
+        fill(cluster)?;
+        turn_on(cluster)?;
+        cluster.stop_node("n2")?;
+        cluster.wait_removed("n1", &["vol0"], "n2", LIMIT)?;
+        rot(cluster, "n1", 5)?;
+        ensure!(is_refused(&mut connect(cluster)?, 5));
+        expect_counts(cluster, "n1", [1, 0, 1])?;
+        cluster.start_all()?;
+        expect_counts(cluster, "n1", [1, 1, 0])?;
+        cluster.compare_replicas()
+    });
+}
+
+#[test]
 fn a_block_without_a_good_copy_is_an_error_everywhere_until_it_is_overwritten_or_accepted() {
     with_cluster("checksums_bad", options(), |cluster| {
         fill(cluster)?;

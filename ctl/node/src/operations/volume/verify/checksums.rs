@@ -8,7 +8,7 @@ use blkrepl_api::checksums::{AcceptView, BadRange, ChecksumView};
 use blkrepl_api::request::{Verify, VerifyAccept};
 use blkrepl_api::verify::{RunState, VerifyRun};
 use blkrepl_api::{Refusal, RefusalKind, when};
-use blkrepl_cluster::VolumeRecord;
+use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::replica::CommandError;
 use blkrepl_core::types::{ChecksumStatus, VolumeId};
 use blkrepl_membership::cluster::calls::{self, Handler};
@@ -128,11 +128,17 @@ impl Lack {
     }
 }
 
-/// Has a volume verified once whenever its replica on this node [`needs_reading`], or its disk is suspect. Runs until
-/// it is dropped.
+fn has_new_member(earlier: &ClusterState, volume: &VolumeRecord) -> bool {
+    let old = earlier.volumes.get(&volume.id);
+    old.is_some_and(|old| volume.in_sync.iter().any(|member| !old.in_sync.contains(member)))
+}
+
+/// Has a volume verified once whenever its replica on this node [`needs_reading`], or its disk is suspect, or it has
+/// bad blocks and another replica has come back. Runs until it is dropped.
 pub(crate) async fn cover(ops: &Arc<Operations>) {
     let mut states = ops.cluster.control.cluster_state();
     let mut lacks = BTreeMap::new();
+    let mut earlier = ops.state();
     loop {
         let state = states.borrow_and_update().clone();
         let is_summed =
@@ -147,7 +153,10 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
             let record = || ops.verifications.get(volume.id);
             let is_suspect =
                 |now| ChecksumView::of(&sums, now).is_suspect(record().and_then(|it| it.last), now);
-            if !(needs_reading(&sums) || sums.counts.damaged > 0 && is_suspect(when::now())) {
+            let may_heal = sums.bad > 0
+                && (has_new_member(&earlier, volume)
+                    || matches!(before.get(&volume.id), Some(Lack::Noticed(_))));
+            if !(needs_reading(&sums) || may_heal || sums.counts.damaged > 0 && is_suspect(when::now())) {
                 continue;
             }
             let newest = record().map(|record| record.run);
@@ -160,6 +169,7 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
             }
             lacks.insert(volume.id, lack);
         }
+        earlier = state;
         if has_any {
             sleep(COVER_INTERVAL).await;
         } else if states.changed().await.is_err() {
