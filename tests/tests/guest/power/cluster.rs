@@ -267,7 +267,7 @@ fn plans(dir: &Path) -> Result<Vec<NodePlan>> {
     let ports = free_ports::<9>()?;
     let at = |host: &str, port: u16| -> Result<SocketAddr> { Ok(SocketAddr::new(host.parse()?, port)) };
     let mut plans = Vec::new();
-    for (id, ports) in (1u64..).zip(ports.chunks_exact(3)) {
+    for (id, ports) in (1u64..).zip(ports.as_chunks::<3>().0) {
         let guest = id <= 2;
         let home = if guest { "/n".into() } else { dir.join(format!("n{id}")) };
         let mut plan = NodePlan::new(id, guest, home, [ports[0], ports[1], ports[2]]);
