@@ -148,6 +148,8 @@ fn a_node_with_five_volumes_is_drained_replaced_and_removed_each_by_one_command(
     with_fleet("five_volumes", |fleet| {
         fleet.found_three()?;
         let must = |fleet: &Fleet, line: &str| fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())?.ok();
+        // Only the commands may move a primary. A disk that stalls for a whole lease would move them too.
+        must(fleet, "cluster lease 10s")?;
         must(fleet, "volume create x --size 1MiB --replicas db1,db2")?;
         must(fleet, "volume create y --size 5MiB --replicas db1,db2")?;
         // All five have their primary there, and their replicas on these.

@@ -107,7 +107,9 @@ fn a_client_that_sends_a_byte_now_and_then_does_not_starve_another() {
 /// must not queue behind them.
 #[test]
 fn a_client_that_asks_for_one_small_thing_at_a_time_does_not_wait_for_hoarders() {
-    let rig = Rig::new(64 << 20);
+    // No hoarder is closed as stalled, however slow the machine is. A client that waits for that runs into its timeout.
+    let options = ReactorOptions { unread_max: Duration::from_hours(1), ..ReactorOptions::new("test") };
+    let rig = Rig::with(64 << 20, options);
     let mut hoarders: Vec<_> = (0..20).map(|_| rig.client()).collect();
     for hoarder in &mut hoarders {
         hoarder.0.write_all(&header(WRITE, 1, 0, 32 * MIB)).unwrap();
