@@ -1,7 +1,7 @@
 //! What the planner's decisions cost on the largest cluster, with all volumes and with a tenth of them. Fails if ten
 //! times the volumes cost more than fifteen times as much.
 //!
-//! `cargo bench --profile dist -p blkrepl-benches --bench planner`
+//! `cargo bench --profile gate -p blkrepl-benches --bench planner`
 
 use std::collections::BTreeSet;
 use std::hint::black_box;

@@ -30,7 +30,7 @@ struct Cli {
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(128..1 << 20))]
     size: Option<u64>,
     /// Numbers of volumes of the part `volumes`, with commas between them [default: 10,100,1000,4096].
-    /// The part `planning` takes the last one.
+    /// The part `planning` then has the last number on 63 data nodes.
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=4096))]
     volumes: Vec<u16>,
     /// Also write pictures (SVG) to this directory.

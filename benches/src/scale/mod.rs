@@ -13,7 +13,7 @@
 //! depth     latency against requests in flight
 //! dirty     memory and latency against how much a missing peer lacks
 //! volumes   creation, idle cost, status, failover and restart against the number of volumes
-//! planning  the leader's lease and idle cost in the largest cluster
+//! planning  the leader's lease and idle cost with the most volumes
 //! backups   a backup and a restore against the number of backups in the directory
 //! writers   CPU per write, with a volume for each writer and with one for all; 256 connections
 //! written   writes per second against the area that is written to

@@ -1,5 +1,5 @@
-//! What planning costs the leader of the largest cluster: whether it keeps its lease, and how much of a processor it
-//! takes while nothing is to do. All nodes run on this machine, and a quarter of them have replicas.
+//! What planning costs the leader of a large cluster: whether it keeps its lease, and how much of a processor it takes
+//! while nothing is to do. All nodes run on this machine, and a quarter of them have replicas.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,15 +15,22 @@ use super::bed::{Bed, PRIMARY};
 use super::report::Report;
 use super::volumes::{IDLE, LIMIT, REST};
 
-/// The data nodes and the volumes. With its witness, the cluster has the most nodes and volumes that it may have.
-const LARGEST: (usize, usize) = (63, 4096);
+/// With its witness, such a cluster has the most nodes that it may have.
+const DATA_NODES_MAX: usize = 63;
+/// The data nodes and the volumes. The most nodes overload a machine with two processors, so `--volumes` asks for them.
+const USUAL: (usize, usize) = (5, 4096);
 const QUICK: (usize, usize) = (5, 10);
+/// A job that takes longer is cancelled. Its further moves would be planned like the first ones.
+const JOB_TIME_MAX: Duration = Duration::from_secs(30);
 /// The time between two looks at the leader.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()> {
-    let (nodes, volumes) = if options.quick { QUICK } else { LARGEST };
-    let volumes = options.volumes.last().copied().unwrap_or(volumes);
+    let (nodes, volumes) = match options.volumes.last() {
+        _ if options.quick => QUICK,
+        Some(volumes) => (DATA_NODES_MAX, *volumes),
+        None => USUAL,
+    };
     let mut bed = Bed::start_as(&options.dir, ClusterOptions::with_data_nodes(1 << 20, nodes as u64))?;
     create(&mut bed.cluster, volumes, nodes.div_ceil(4).max(3))?;
     let cluster = &bed.cluster;
@@ -66,28 +73,38 @@ fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
     cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)
 }
 
-/// Types a command on the leader, and looks at that node until the command has ended.
+/// Types a command on the leader, and looks at that node until the command has ended or its time is over.
 fn watch(cluster: &Cluster, leader: &str, line: &str, report: &mut Report) -> Result<()> {
     let socket = cluster.node(leader)?.admin;
     let begun = Instant::now();
     let mut without_lease = 0u32;
     let mut longest = Duration::ZERO;
     std::thread::scope(|scope| {
-        let command =
-            scope.spawn(|| cluster.cli_within(leader, &Vec::from_iter(line.split(' ')), LIMIT)?.ok());
-        while !command.is_finished() {
+        let command = scope.spawn(|| cluster.cli_within(leader, &Vec::from_iter(line.split(' ')), LIMIT));
+        while !command.is_finished() && begun.elapsed() < JOB_TIME_MAX {
             let asked = Instant::now();
             without_lease += u32::from(!has_lease(&socket)?);
             longest = longest.max(asked.elapsed());
             std::thread::sleep(LOOK_INTERVAL);
         }
-        command.join().map_err(|_| anyhow!("the command's thread has panicked"))?
+        let is_cancelled = cancel_job(cluster, leader)?;
+        let ended = command.join().map_err(|_| anyhow!("the command's thread has panicked"))??;
+        if is_cancelled { Ok(()) } else { ended.ok().map(drop) }
     })?;
     report.number(line, begun.elapsed().as_secs_f64(), "s");
     report.number(&format!("{line}: the leader's slowest answer"), longest.as_secs_f64() * 1e3, "ms");
     report.number(&format!("{line}: the leader without its lease"), without_lease.into(), "looks");
     ensure!(cluster.status_of(leader)?.more["leader"] == leader, "another node leads after `{line}`");
     Ok(())
+}
+
+/// Cancels the job that runs. False if none does.
+fn cancel_job(cluster: &Cluster, leader: &str) -> Result<bool> {
+    let status = cluster.status_of(leader)?;
+    let mut jobs = status.more.get("jobs").and_then(Value::as_array).into_iter().flatten();
+    let Some(job) = jobs.find(|job| job["state"] == "running") else { return Ok(false) };
+    cluster.cli(leader, &["job", "cancel", &job["id"].to_string()])?.ok()?;
+    Ok(true)
 }
 
 fn has_lease(socket: &Path) -> Result<bool> {
