@@ -87,7 +87,7 @@ fn watch(cluster: &Cluster, leader: &str, line: &str, report: &mut Report) -> Re
             longest = longest.max(asked.elapsed());
             std::thread::sleep(LOOK_INTERVAL);
         }
-        let is_cancelled = cancel_job(cluster, leader)?;
+        let is_cancelled = !command.is_finished() && cancel_job(cluster, leader)?;
         let ended = command.join().map_err(|_| anyhow!("the command's thread has panicked"))??;
         if is_cancelled { Ok(()) } else { ended.ok().map(drop) }
     })?;
