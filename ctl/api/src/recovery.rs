@@ -301,10 +301,7 @@ fn node_dies(status: &StatusView, service: Option<&str>, volumes: &[&VolumeView]
             format!("only {only} has the newest data of {}", volume.name),
         );
     }
-    let has_bad_blocks = |volume: &VolumeView| {
-        volume.replicas.iter().flat_map(|it| &it.checksums).any(|sums| sums.bad_blocks > 0)
-    };
-    if let Some(volume) = volumes.iter().find(|volume| has_bad_blocks(volume)) {
+    if let Some(volume) = volumes.iter().find(|volume| volume.has_bad_blocks()) {
         let text = format!("not all data, because {} has bad blocks; see `blkrepl health`", volume.name);
         return answer(Severity::Bad, "bad blocks", text);
     }

@@ -400,4 +400,9 @@ impl VolumeView {
     pub fn copies_differ(&self) -> bool {
         self.verify.is_some_and(|verify| verify.copies_differ())
     }
+
+    /// One of its replicas has blocks that fail their checksum.
+    pub fn has_bad_blocks(&self) -> bool {
+        self.replicas.iter().flat_map(|it| &it.checksums).any(|sums| sums.bad_blocks > 0)
+    }
 }

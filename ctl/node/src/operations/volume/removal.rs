@@ -106,9 +106,7 @@ fn doubt_of_others(view: &VolumeView, on: &str, now: u64) -> Option<String> {
 }
 
 fn flaws_of(all: &[VolumeView]) -> Option<String> {
-    let has_bad =
-        |view: &&VolumeView| view.replicas.iter().flat_map(|r| &r.checksums).any(|sums| sums.bad_blocks > 0);
-    if let Some(name) = all.iter().find(has_bad).map(|view| &view.name) {
+    if let Some(name) = all.iter().find(|view| view.has_bad_blocks()).map(|view| &view.name) {
         return Some(format!(
             "{name} has blocks that fail their checksum. With all its replicas in sync, `blkrepl volume verify {name}` \
              heals them if a copy is right; `blkrepl health` tells how to give them up"
