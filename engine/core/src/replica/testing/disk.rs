@@ -121,11 +121,11 @@ impl TestDisk {
     }
 
     pub(in crate::replica) fn read_meta(&self, offset: u64, out: &mut [u8]) {
-        out.fill(0);
-        for (n, byte) in out.iter_mut().enumerate() {
-            let at = offset + n as u64;
-            if let Some(group) = self.meta.get(&(at / 4096 * 4096)) {
-                *byte = group[usize::try_from(at % 4096).unwrap()];
+        assert_eq!((offset % 4096, out.len() % 4096), (0, 0), "metadata reads are aligned");
+        for (n, group) in out.chunks_mut(4096).enumerate() {
+            match self.meta.get(&(offset + n as u64 * 4096)) {
+                Some(written) => group.copy_from_slice(written),
+                None => group.fill(0),
             }
         }
     }
