@@ -1,9 +1,11 @@
-//! What a process uses, as the kernel counts it in `/proc/PID`: memory and processor time.
+//! What a process uses, as the kernel counts it: memory and processor time.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use nix::time::ClockId;
+use nix::unistd::Pid;
 
 /// Bytes resident of one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,19 +47,15 @@ impl Memory {
     }
 }
 
-/// Processor time that the threads of a process have used so far; those that have ended do not count.
+/// Processor time that a process has used so far, including that of threads which have ended.
 ///
 /// # Errors
 /// If it does not run.
 pub fn cpu_time(pid: u32) -> Result<Duration> {
-    let dir = format!("/proc/{pid}/task");
-    let mut nanos = 0;
-    for task in fs::read_dir(&dir).with_context(|| format!("list {dir}"))? {
-        // A thread may end in between.
-        let text = fs::read_to_string(task?.path().join("schedstat")).unwrap_or_default();
-        nanos += text.split_whitespace().next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
-    }
-    Ok(Duration::from_nanos(nanos))
+    let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into()?));
+    let time =
+        clock.and_then(ClockId::now).with_context(|| format!("read the processor time of process {pid}"))?;
+    Ok(time.into())
 }
 
 #[cfg(test)]
@@ -71,6 +69,14 @@ mod tests {
         assert_eq!(Memory::parse(text), Some(expected));
         assert_eq!(Memory::parse("Name:\tzombie\n"), None);
         assert!(Memory::of(std::process::id()).unwrap().resident > 1 << 20);
-        assert!(cpu_time(std::process::id()).unwrap() > Duration::ZERO);
+    }
+
+    #[test]
+    fn a_thread_that_has_ended_still_counts() {
+        const WORK: Duration = Duration::from_millis(50);
+        let before = cpu_time(std::process::id()).unwrap();
+        let work = || while Duration::from(ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap()) < WORK {};
+        std::thread::spawn(work).join().unwrap();
+        assert!(cpu_time(std::process::id()).unwrap() >= before + WORK);
     }
 }
