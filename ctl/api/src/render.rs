@@ -192,6 +192,9 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
             None => format!("\nWithout {}, nothing would stop for good.\n", node.name),
         };
     }
+    if let Some(warning) = crate::health::bad_blocks_with(view, &node.name) {
+        out += &format!("Warning: {warning}.\n");
+    }
     out + &capacity(std::slice::from_ref(node))
 }
 

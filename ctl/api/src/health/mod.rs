@@ -35,7 +35,7 @@ pub use backups::quoted;
 pub use blkrepl_cluster::listing::listed;
 pub use judge::{judge, judge_with_record};
 pub use mirrors::{is_standby, mirror_line, mirror_of};
-pub use words::{level_word, report, what_stops};
+pub use words::{bad_blocks_with, level_word, report, what_stops};
 
 impl StatusView {
     /// The cluster's health. A node of an earlier release reports none, so its status is judged here, without a

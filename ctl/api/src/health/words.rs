@@ -6,7 +6,7 @@ use std::fmt;
 use blkrepl_cluster::listing::listed;
 
 use super::{ALIKE_MAX, FEW_VOLUMES_MAX, Finding, FindingKind, HealthView, Loss, Nature, Risk, Severity};
-use crate::StatusView;
+use crate::{StatusView, VolumeView};
 
 /// Subject and verb of a phrase: `db is`, `db and wal are`, `7 volumes are`. `verbs` has the singular and the plural.
 fn subject(names: &[&str], kind: &str, verbs: [&str; 2]) -> Option<String> {
@@ -132,6 +132,16 @@ pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
     all.extend(jobs.map(|job| format!("job {}, which fills {}", job.progress.id, listed(&job.volumes))));
     let why = if *quorum { ", because the quorum is lost" } else { "" };
     (!all.is_empty()).then(|| all.join(" and ") + why)
+}
+
+/// A sentence about the volumes that have a replica on a node and bad blocks on any node. The node may have the only
+/// good copy of such a block, or serve errors in its place.
+pub fn bad_blocks_with(status: &StatusView, node: &str) -> Option<String> {
+    let is_here = |volume: &&VolumeView| volume.replicas.iter().any(|replica| replica.node == node);
+    let damaged = status.volumes.iter().filter(is_here).filter(|volume| volume.has_bad_blocks());
+    let names = Vec::from_iter(damaged.map(|volume| &*volume.name));
+    let subject = subject(&names, "volumes", ["has", "have"])?;
+    Some(format!("{subject} blocks that fail their checksum; read `blkrepl health` before you stop {node}"))
 }
 
 /// A finding with its advice.

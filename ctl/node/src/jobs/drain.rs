@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::health::{listed, what_stops};
+use blkrepl_api::health::{bad_blocks_with, listed, what_stops};
 use blkrepl_api::request::NodeDrain;
 use blkrepl_api::{Done, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::forecast::is_quorum;
@@ -30,14 +30,13 @@ pub(super) fn foresee_services(state: &ClusterState, node: NodeId) -> Result<Vec
 }
 
 /// What would stop with a node, and whether that is because the quorum would be lost; `None` if nothing would stop.
-async fn stops_with(runner: &JobRunner, name: &str) -> Option<(String, bool)> {
-    let (view, _) = status_within(&runner.ops, ANSWER_TIMEOUT).await;
+fn stops_with(runner: &JobRunner, view: &StatusView, name: &str) -> Option<(String, bool)> {
     let loses_quorum = view.health.as_ref()?.if_it_dies.as_ref()?.get(name)?.quorum;
-    let alone = what_stops(&view, name).map(|what| (what, loses_quorum));
+    let alone = what_stops(view, name).map(|what| (what, loses_quorum));
     if loses_quorum {
         alone
     } else {
-        stops_with_drained(runner, &view, name).map(|what| (what, true)).or(alone)
+        stops_with_drained(runner, view, name).map(|what| (what, true)).or(alone)
     }
 }
 
@@ -86,8 +85,13 @@ pub(crate) async fn drain(runner: &Arc<JobRunner>, request: &NodeDrain) -> Resul
 
 /// Fails if the quorum needs the node. No move can change that, so services are not interrupted in vain. Returns what
 /// would stop with the node now.
-async fn check_quorum(runner: &JobRunner, name: &str, force: bool) -> Result<Option<String>, Refusal> {
-    match stops_with(runner, name).await {
+fn check_quorum(
+    runner: &JobRunner,
+    view: &StatusView,
+    name: &str,
+    force: bool,
+) -> Result<Option<String>, Refusal> {
+    match stops_with(runner, view, name) {
         Some((what, true)) if !force => Err(RefusalKind::NoQuorum.with(format!(
             "stopping {name} would stop {what}. Nothing was changed. First start or add a voter (see `blkrepl \
              health`), or drain {name} all the same with --force"
@@ -104,7 +108,8 @@ async fn foresee(
     force: bool,
 ) -> Result<Done, Refusal> {
     let name = state.node_label(node);
-    check_quorum(runner, &name, force).await?;
+    let (view, _) = status_within(&runner.ops, ANSWER_TIMEOUT).await;
+    check_quorum(runner, &view, &name, force)?;
     let mut lines = foresee_services(state, node)?;
     let mut here =
         Vec::from_iter(state.volumes.values().filter(|it| it.primary.is_some_and(|it| it.node == node)));
@@ -129,13 +134,15 @@ async fn foresee(
         return Err(no_relief(&stuck, &format!("so {name} would go on serving")));
     }
     lines.push(format!("{name} would serve nothing"));
+    lines.extend(bad_blocks_with(&view, &name));
     Ok(Done::of_cluster(lines.join("\n")))
 }
 
 async fn mark(runner: &Arc<JobRunner>, command: &str, id: NodeId, force: bool) -> Result<Done, Refusal> {
     let state = runner.cluster.state();
     let name = state.node_label(id);
-    let stops = check_quorum(runner, &name, force).await?;
+    let (view, _) = status_within(&runner.ops, ANSWER_TIMEOUT).await;
+    let stops = check_quorum(runner, &view, &name, force)?;
     let warning = stops.map(|what| format!("; stopping it now would stop {what}")).unwrap_or_default();
     runner.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
     runner.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
@@ -155,8 +162,12 @@ pub(super) async fn conclude(runner: &JobRunner, name: &str, force: bool) -> Res
     let state = runner.cluster.state();
     let forced = services::forced_on(&state, name);
     let others = other_drained_voters(runner, name);
-    let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}{others}");
-    let Some((what, loses_quorum)) = stops_with(runner, name).await else {
+    let (view, _) = status_within(&runner.ops, ANSWER_TIMEOUT).await;
+    let damage =
+        bad_blocks_with(&view, name).map(|warning| format!(". Warning: {warning}")).unwrap_or_default();
+    let text =
+        format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}{others}{damage}");
+    let Some((what, loses_quorum)) = stops_with(runner, &view, name) else {
         return Ok(Done::of_cluster(text));
     };
     let text = format!("{text}. But do not stop {name}: that would stop {what}. See `blkrepl health`");

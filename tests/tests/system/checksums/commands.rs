@@ -139,6 +139,12 @@ fn a_block_without_a_good_copy_is_an_error_everywhere_until_it_is_overwritten_or
             &["no good copy of 2 blocks, from offset 20480"],
         )?;
         expect_words(&cluster.cli("n3", &["why", "vol0"])?.text(), &["but it has no good copy of 2 blocks"])?;
+        for command in ["node show n2", "node drain n2 --dry-run", "node drain n2"] {
+            let warning =
+                "vol0 has blocks that fail their checksum; read `blkrepl health` before you stop n2";
+            expect_words(&run(cluster, "n1", command, 0)?, &[warning])?;
+        }
+        run(cluster, "n1", "node undrain n2", 0)?;
         expect_words(
             &run(cluster, "n2", "volume set vol0 --checksums off", 1)?,
             &["no good copy of 2 blocks"],
