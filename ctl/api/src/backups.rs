@@ -109,6 +109,9 @@ pub struct AncestryView {
     pub is_suspended: bool,
     /// Every release that may share the directory reads owners and branches.
     pub may_record: bool,
+    /// How often the directory's manifest had been changed, by the newest of its copies that the cluster has seen.
+    #[serde(default)]
+    pub serial: Option<u64>,
 }
 
 /// One period in which a site is the source of a mirrored volume.
@@ -132,6 +135,7 @@ impl AncestryView {
         let part = mirror.and_then(|mirror| MirrorPart::all(mirror).find(|(id, _)| *id == volume.id));
         let part = part.map(|(_, part)| part).or_else(|| ancestry?.former_part.clone());
         let far = mirror.and_then(|mirror| mirror.roster.far.as_ref());
+        let sightings = state.sightings(volume.id).filter(|it| it.directory == directory);
         Self {
             id: volume.id.to_string(),
             name: volume.name.clone(),
@@ -148,6 +152,7 @@ impl AncestryView {
             far_site: part.and_then(|part| part.far_site),
             is_suspended: is_suspended(state, volume),
             may_record: state.level >= Level::BRANCHES && far.is_none_or(|far| far.site.is_some()),
+            serial: sightings.filter_map(|it| it.serial).max(),
         }
     }
 }

@@ -1,10 +1,12 @@
 //! The mark by which a backup plan recognises its target. A path alone may be an empty mount point, or another share.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use blkrepl_host::mounts;
 use blkrepl_host::random::random_id;
 use blkrepl_storage::durable;
 
@@ -106,6 +108,21 @@ pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String>
 pub fn try_claim(dir: &Path) -> io::Result<Option<String>> {
     let found = read_if_mounted(dir)?;
     if dir.parent().is_some_and(Path::is_dir) { Ok(found) } else { Err(lacks_parent(dir)) }
+}
+
+/// The one of these former mount `points` that `dir` lies below, if nothing is mounted there and `dir` has no mark.
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn lacking_mount(dir: &Path, points: &BTreeSet<PathBuf>) -> io::Result<Option<PathBuf>> {
+    if read(dir)?.is_some() {
+        return Ok(None);
+    }
+    let dir = boot_mounts::real_path(dir);
+    let table = mounts::own();
+    let Some(present) = mounts::at(&table, &dir) else { return Ok(None) };
+    let mut below_present = dir.ancestors().take_while(|above| *above != present.at);
+    Ok(below_present.find(|above| points.contains(*above)).map(Path::to_path_buf))
 }
 
 /// The mark of a target. An empty mount point has none, and must not pass for a free target.

@@ -45,11 +45,7 @@ pub fn of(data: &Path, volume: &str) -> Option<String> {
 /// # Errors
 /// Names the mount point.
 pub fn check_mounted(dir: &Path) -> io::Result<()> {
-    let real = |path: &Path| {
-        path.ancestors()
-            .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
-    };
-    let dir = real(dir).unwrap_or_else(|| dir.into());
+    let dir = real_path(dir);
     let table = system_text::read("/etc/fstab").unwrap_or_default();
     let mounted = Vec::from_iter(blkrepl_host::mounts::own().into_iter().map(|mount| mount.at));
     unmounted_in(&table, &dir, &mounted).map_or(Ok(()), |at| {
@@ -58,6 +54,12 @@ pub fn check_mounted(dir: &Path) -> io::Result<()> {
             at.display()
         )))
     })
+}
+
+/// A path without symbolic links, as far as it exists.
+pub(crate) fn real_path(path: &Path) -> PathBuf {
+    let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(real).unwrap_or_else(|| path.into())
 }
 
 fn unmounted_in(table: &str, dir: &Path, mounted: &[PathBuf]) -> Option<PathBuf> {

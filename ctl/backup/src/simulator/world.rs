@@ -202,6 +202,7 @@ impl World {
             far_backups: machine.far_backups.clone(),
             is_suspended: !machine.is_source,
             may_record: self.may_record,
+            serial: None,
         };
         Evidence { record, bookmarks: machine.bookmarks.clone() }
     }

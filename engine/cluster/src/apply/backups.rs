@@ -61,6 +61,7 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                     plan.iter_mut().chain([former, keep]).for_each(|text| *text = short_line(text));
                 }
                 holding.fit_to(state.level);
+                forget_sighting(state, volume, &place_of(&place));
                 let target = target(state, volume, &place);
                 target.seen_by.insert(origin);
                 target.holding = holding;
@@ -86,7 +87,28 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
     Ok(())
 }
 
-pub(super) fn forget_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
+/// A plan no longer backs the volume up to this place. Only a sighting stays of the record.
+pub(super) fn leave_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
+    let sighting = state.backups.get(&volume).and_then(|record| record.by_place.get(place)?.sighting(place));
+    if let Some(sighting) = sighting
+        && state.level >= Level::BRANCHES
+    {
+        let left = &mut state.ancestry.get_or_insert_with(volume, Default::default).left;
+        left.retain(|other| other.place != place);
+        left.push(sighting);
+        left.drain(..left.len().saturating_sub(TARGETS_MAX));
+    }
+    forget_place(state, volume, place);
+}
+
+/// The place has a record again, which is newer.
+fn forget_sighting(state: &mut ClusterState, volume: VolumeId, place: &str) {
+    if let Some(ancestry) = state.ancestry.get_mut(&volume) {
+        ancestry.left.retain(|left| left.place != place);
+    }
+}
+
+fn forget_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
     let all = targets(state, volume);
     all.remove(place);
     if all.is_empty() {

@@ -93,7 +93,7 @@ fn release(state: &mut ClusterState, old: &BackupPlan, new: Option<&BackupPlan>)
             volumes.into_iter().filter(|volume| !goes_on(volume)).map(|volume| (volume.id, place.clone())),
         );
     }
-    left.into_iter().for_each(|(volume, place)| super::backups::forget_place(state, volume, &place));
+    left.into_iter().for_each(|(volume, place)| super::backups::leave_place(state, volume, &place));
 }
 
 #[cfg(test)]
@@ -105,6 +105,7 @@ mod tests {
     use crate::fixture::{Cluster, VOL};
     use crate::service::{Service, VolumeUse};
     use crate::state::VolumeRecord;
+    use crate::state::backups::{BackupOp, Holding, TARGETS_MAX};
     use crate::state::plans::PlanSettings;
     use crate::state::schedules::{Schedule, ScheduleOp};
 
@@ -190,6 +191,31 @@ mod tests {
         assert_eq!(Vec::from_iter(c.state.plans.by_name.keys()), ["b"]);
         c.must(set("b", plan("/a")));
         assert_eq!(c.state.plans.by_name["b"].former.as_deref(), Some("a"));
+    }
+
+    #[test]
+    fn a_target_that_its_plan_has_left_is_remembered_until_a_command_looks_there_again() {
+        let mut c = cluster();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        let found = |place: &str, serial| {
+            let holding = Holding { directory: Some("d".into()), serial: Some(serial), ..Holding::default() };
+            ClusterOp::Backup(BackupOp::Found { place: place.into(), holdings: vec![(VOL, holding)] })
+        };
+        let seen = |c: &Cluster| Vec::from_iter(c.state.sightings(VOL).map(|it| (it.place, it.serial)));
+        c.must(set("a", plan("/a")));
+        c.must(found("/a", 7));
+        c.must(ClusterOp::Plan(PlanOp::Remove("a".into())));
+        assert!(c.state.backups.is_empty());
+        assert_eq!(seen(&c), [("/a".into(), Some(7))]);
+        c.must(found("/a", 3));
+        assert_eq!(seen(&c), [("/a".into(), Some(3))]);
+
+        for number in 0..2 * TARGETS_MAX {
+            let place = format!("/{number}");
+            c.must(set("a", plan(&place)));
+            c.must(found(&place, 1));
+        }
+        assert_eq!(c.state.ancestry[&VOL].left.len(), TARGETS_MAX);
     }
 
     #[test]

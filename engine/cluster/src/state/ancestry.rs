@@ -5,7 +5,7 @@ use blkrepl_core::types::{LineageId, VolumeId};
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
-use super::backups::{TARGETS_MAX, TIMES_MAX};
+use super::backups::{Sighting, TARGETS_MAX, TIMES_MAX};
 use super::mirrors::Mirror;
 
 /// The most branches that one restore takes the place of.
@@ -22,6 +22,9 @@ pub struct Ancestry {
     directories: Vec<InDirectory>,
     /// Its part in the last mirror that it has left. Its content may still be what the far site has backed up.
     pub former_part: Option<MirrorPart>,
+    /// The targets that its plans have left, as they were last seen. The one that was left last comes last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left: Vec<Sighting>,
 }
 
 /// A volume's part in a mirror.

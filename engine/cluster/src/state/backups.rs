@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use super::ClusterState;
 use super::ancestry::Deed;
 use super::protection::Guards;
 use crate::level::Level;
@@ -100,6 +101,20 @@ pub struct Holding {
     /// The directory has no room for the next full image, which takes about so many bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacks_room_for: Option<u64>,
+}
+
+/// Which directory was at a path when a command last looked. It outlasts the plan of that directory, so that a later
+/// plan notices an older copy of the directory, or a missing mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sighting {
+    /// The path.
+    pub place: String,
+    /// The id in the directory's manifest.
+    pub directory: String,
+    /// How often the manifest had been changed.
+    pub serial: Option<u64>,
+    /// The mount point below which the directory lay.
+    pub mount: Option<String>,
 }
 
 /// Two branches of a volume's backups, each by the file of its newest backup.
@@ -205,7 +220,27 @@ impl BackupRecord {
     }
 }
 
+impl ClusterState {
+    /// What is known of a volume's present targets, and of those that its plans have left.
+    pub fn sightings(&self, volume: VolumeId) -> impl Iterator<Item = Sighting> {
+        let present = self.backups.get(&volume).into_iter().flat_map(|record| &record.by_place);
+        let left = self.ancestry.get(&volume).into_iter().flat_map(|ancestry| &ancestry.left);
+        present.filter_map(|(place, target)| target.sighting(place)).chain(left.cloned())
+    }
+}
+
 impl Target {
+    /// `None` until a command has looked.
+    pub(crate) fn sighting(&self, place: &str) -> Option<Sighting> {
+        let Holding { directory, serial, mount, .. } = &self.holding;
+        Some(Sighting {
+            place: place.into(),
+            directory: directory.clone()?,
+            serial: *serial,
+            mount: mount.clone(),
+        })
+    }
+
     /// Records the end of a run.
     pub(crate) fn note(&mut self, time: u64, failure: Option<String>, interval_s: Option<u64>) {
         let Holding { times, count, oldest, .. } = &mut self.holding;

@@ -163,3 +163,32 @@ fn a_restore_does_not_pass_over_an_image_that_an_older_manifest_lacks() {
         check_volume(cluster, "copy", &model.content)
     });
 }
+
+#[test]
+fn a_plan_that_is_given_an_older_copy_of_its_directory_removes_nothing() {
+    with_backups("backup_older_copy", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let [dir, older] = ["db", "older"].map(|name| top.join(name));
+        let must = |dir: &Path, line: &str| json(command(cluster, "n1", dir, line));
+        must(&dir, "backup plan vol0 --to DIR --every 1s")?;
+        wait_until("two backups", SYNC_LIMIT, || listed(&dir).is_ok_and(|all| all.len() > 1))?;
+        must(&dir, "backup plan vol0 --every 366d")?;
+        must(&dir, "backup run vol0")?;
+        run_ok("flock", &[&*dir.join("lock"), "cp".as_ref(), "-aT".as_ref(), &dir, &older], COMMAND_LIMIT)?;
+        let pin = format!("backup pin DIR {}", file_of(&listed(&dir)?[1]));
+        must(&dir, &pin)?;
+        must(&dir, "backup plan vol0 --off")?;
+        fs::remove_dir_all(&dir)?;
+
+        let before = listed(&older)?.len();
+        must(&older, "backup plan vol0 --to DIR --keep 1x366d --every 366d --yes")?;
+        findings(cluster, &["backup_damaged"])?;
+        must(&older, &pin)?;
+        ensure!(listed(&older)?.len() >= before, "a lost pin has cost a backup");
+        must(&older, "backup check DIR")?;
+        wait_for("the end of the finding", SYNC_LIMIT, || {
+            let health = cluster.cli("n1", &["--json", "health"])?.text();
+            ensure!(!health.contains("backup_damaged"), "{health}");
+            Ok(())
+        })
+    });
+}

@@ -1,4 +1,4 @@
-//! Places that are not what they seem: remote ones, one whose lock is lost, and another one each night.
+//! Places that are not what they seem: remote ones, one whose lock is lost, one without its mount, and another one each night.
 
 use std::fs;
 use std::path::Path;
@@ -6,14 +6,16 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::SYNC_LIMIT;
+use blkrepl_tests::mount::{self, SmallDisk};
 use blkrepl_tests::proc::refused;
+use blkrepl_tests::report::skipped;
 use blkrepl_tests::status::ask;
 use blkrepl_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
 use super::{
-    Held, MIB, Model, check_file, check_no_remains, command, file_of, findings, json, listed, points, shell,
-    with_backups,
+    Held, MIB, Model, check_file, check_no_remains, command, file_of, findings, finish, json, listed, points,
+    shell, with_backups,
 };
 
 const BACKUP: &str = "backup vol0 --to DIR";
@@ -101,5 +103,35 @@ fn a_tool_may_record_another_archive_each_night() {
         findings(cluster, &[])?;
         shell(cluster, "n1", top, "blkrepl backup forget vol0 --to s3://shop/db-9.tar")?.ok()?;
         findings(cluster, &["backup_overdue"]).map(drop)
+    });
+}
+
+#[test]
+fn a_new_plan_does_not_take_the_empty_mount_point_of_a_former_one() {
+    const NAME: &str = "backup_former_mount";
+    if let Some(reason) = mount::unavailable() {
+        return skipped(NAME, &reason);
+    }
+    with_backups(NAME, ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let point = top.with_file_name("share");
+        let share = SmallDisk::mount(&top.with_file_name("image"), 16 * MIB as u64, &point)?;
+        let plan = |below: &str, flag: &str| {
+            finish(command(
+                cluster,
+                "n1",
+                &point.join(below),
+                &format!("backup plan vol0 --to DIR --every 366d{flag}"),
+            ))
+        };
+        plan("db", "")?.ok()?;
+        findings(cluster, &[])?;
+        json(command(cluster, "n1", top, "backup plan vol0 --off"))?;
+        drop(share);
+        for (below, flag) in [("db", ""), ("db", " --dry-run"), ("other", "")] {
+            refused(&plan(below, flag)?, &["was a mount point", "--replaced"])?;
+        }
+        ensure!(fs::read_dir(&point)?.next().is_none(), "something was written to the empty mount point");
+        plan("db", " --replaced")?.ok()?;
+        findings(cluster, &[]).map(drop)
     });
 }

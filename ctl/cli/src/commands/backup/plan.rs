@@ -239,7 +239,8 @@ fn older_copy(status: &StatusView, volume: &str, place: &str) -> Option<String> 
     let mut others = status.volume(volume)?.targets().iter().filter(|target| target.place != place);
     let newer = others.find(|target| directory.manifest().is_behind(&target.holding))?;
     Some(format!(
-        "{place} IS AN OLDER COPY of {}, and lacks its later backups or pins. Repeat the pins, or keep that directory",
+        "{place} IS AN OLDER COPY of {}, and lacks its later backups or pins. Repeat the pins, or keep that \
+         directory; no rule removes a backup until a day after `blkrepl backup check`",
         newer.place
     ))
 }

@@ -280,15 +280,10 @@ impl<'a> Record<'a> {
         let mut news = Vec::new();
         for (volume, own) in self.volumes.iter().zip(&evidence) {
             let mut holding = survey.holding(own, &evidence);
-            if let Some(known) = self.known(volume)
-                && !self.accepts_loss
-            {
-                let found = self.found.borrow();
-                Survey::compare(
-                    &mut holding,
-                    found.get(&volume.id).unwrap_or(&known.holding),
-                    known.plan.is_some(),
-                );
+            if !self.accepts_loss {
+                let has_plan = self.known(volume).is_some_and(|known| known.plan.is_some());
+                let before = self.before(volume, own, directory);
+                Survey::compare(&mut holding, &before, has_plan);
             }
             self.found.borrow_mut().insert(volume.id.clone(), holding.clone());
             holding.fit_to(Level::try_from(self.status.feature_level).unwrap_or(Level::NEWEST));
@@ -305,6 +300,18 @@ impl<'a> Record<'a> {
                 return self.untold(&refusal);
             }
         }
+    }
+
+    /// What the directory held at the last look. A place without a record may have an older copy of a directory that the
+    /// cluster has seen elsewhere, or for an earlier plan.
+    fn before(&self, volume: &'a VolumeView, evidence: &Evidence, directory: &Directory) -> Holding {
+        let found = self.found.borrow();
+        let recorded = self.known(volume).map(|known| &known.holding).filter(|it| it.directory.is_some());
+        found.get(&volume.id).or(recorded).cloned().unwrap_or_else(|| Holding {
+            directory: Some(directory.manifest().id.clone()),
+            serial: evidence.record.serial,
+            ..Holding::default()
+        })
     }
 
     fn untold(&self, refusal: &Refusal) {

@@ -1,8 +1,9 @@
 //! `backup plan` and `backup require`. The module `backups` carries the plans out.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,6 +65,9 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
     let kept_mark = old.filter(|old| old.settings.to == to && !request.replaced).map(|old| old.mark.clone());
+    if kept_mark.is_none() && !request.replaced {
+        check_mounted(&state, &to).await?;
+    }
     if request.dry_run {
         if kept_mark.is_none()
             && let Some(mark) = at_target(&to, backup_target::try_claim).await?
@@ -101,6 +105,20 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
         text += "\nthe plan waits while this site is a standby, or a volume is unfinished";
     }
     Ok(Done::of_cluster(text + &reach(cluster, &state, name).await))
+}
+
+/// Fails if a new target would lie in an empty mount point, below which the cluster has seen backups.
+async fn check_mounted(state: &ClusterState, to: &str) -> Result<(), Refusal> {
+    let sightings = state.volumes.keys().flat_map(|id| state.sightings(*id));
+    let points = BTreeSet::from_iter(sightings.filter_map(|it| it.mount.map(PathBuf::from)));
+    let Some(point) = at_target(to, move |dir| backup_target::lacking_mount(dir, &points)).await? else {
+        return Ok(());
+    };
+    Err(Refusal::failed(format!(
+        "{} was a mount point with backups, and is none now. Mount it, or for new storage add --replaced to `blkrepl \
+         backup plan`",
+        point.display()
+    )))
 }
 
 /// The mark for a new plan. It is that of another cluster only if that cluster is the far site of its volumes.
