@@ -69,6 +69,14 @@ impl Evidence {
         self.image().is_same_volume(image)
     }
 
+    /// Whether the far site has been the source since this image of the volume was made. It may have restored a backup.
+    pub(crate) fn was_away_since(&self, image: &Image) -> bool {
+        let Some(own) = &self.record.mirror else { return false };
+        let era = term(image).filter(|term| term.volume == own.volume).map_or(0, |term| term.era);
+        // While the far site has an earlier release, no image records its era.
+        self.record.may_record && image.volume_id == self.record.id && era < own.era
+    }
+
     /// The image that the volume would get, as far as that decides on its kin.
     fn image(&self) -> Image {
         let descent = Some(self.descent(String::new(), None, None));

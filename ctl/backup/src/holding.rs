@@ -76,13 +76,15 @@ impl<'m> Survey<'m> {
 
     /// The newest backup by which a plan or timer with these `terms` may skip its own. Another owner's rule could
     /// remove a backup that this one has to keep. After a restore, the volumes have other content than any backup.
+    /// That may also be so after a switch, because only the site that has restored knows of it.
     pub fn last_lasting(&self, volumes: &[Evidence], terms: &Terms) -> Option<Backup<'m>> {
         if volumes.iter().any(|evidence| evidence.record.restored.is_some()) {
             return None;
         }
         let is_plan = matches!(terms.owner, Owner::Plan(_));
         let lasts = |image: &Image| is_plan && matches!(image.owner, None | Some(Owner::Run(_)));
-        self.newest(volumes, |image| terms.owns(image) || lasts(image))
+        let is_recent = |image: &Image| !volumes.iter().any(|evidence| evidence.was_away_since(image));
+        self.newest(volumes, |image| is_recent(image) && (terms.owns(image) || lasts(image)))
     }
 
     /// What the directory holds of one of the `volumes`, whose full images are written together.

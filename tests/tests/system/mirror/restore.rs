@@ -2,6 +2,8 @@
 
 use blkrepl_tests::proc::{missing, refused};
 use blkrepl_tests::report::skipped;
+use blkrepl_tests::status::{items, text};
+use serde_json::Value;
 
 use super::*;
 
@@ -43,6 +45,51 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
         model.touch(fleet, far, 4)?;
         far.must(fleet, &restore)?;
         good.check(fleet, far, "")
+    });
+}
+
+#[test]
+fn a_site_that_is_the_source_again_backs_up_what_the_far_site_has_restored() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_back", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_back", [near, far], MIB, |fleet| {
+        let mut model = Model::blank(MIB);
+        let dir = fleet.home("backups").display().to_string();
+        let backups = || {
+            let list = near.must(fleet, &format!("backup list {dir} --json"))?.stdout;
+            anyhow::Ok(items(&serde_json::from_str::<Value>(&list)?["backups"]).to_vec())
+        };
+        model.fill(fleet, near, MIB)?;
+        near.must(fleet, &format!("backup plan shop --volumes db,wal --to {dir} --every 366d"))?;
+        wait_finding(fleet, near, "backup_missing", false)?;
+        let first = backups()?.remove(0);
+        let good = model.clone();
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        model.check_arrives(fleet, far)?;
+        far.must(fleet, &format!("backup plan shop --volumes db,wal --to {dir} --every 366d"))?;
+        wait_for("the switch", SYNC_LIMIT, || near.must(fleet, "mirror switch shop --yes"))?;
+        far.wait_role(fleet, "source")?;
+        wait_finding(fleet, far, "backup_missing", false)?;
+        model.touch(fleet, far, 4)?;
+        far.must(fleet, "backup run shop")?;
+        // Without a plan, no backup follows the restore at this site.
+        far.must(fleet, "backup plan shop --off")?;
+        // The near site's only backup is older than the mirror, and the far site is no stranger all the same.
+        near.must(fleet, &format!("restore --from {dir} --as db-1,wal-1 --dry-run"))?;
+
+        let file = text(&first["volumes"][0]["file"]);
+        far.must(fleet, &format!("restore --from {dir} --at {file} --in-place"))?;
+        let before = backups()?.len();
+        wait_for("the switch back", SYNC_LIMIT, || far.must(fleet, "mirror switch shop --yes"))?;
+        wait_for("a backup", SYNC_LIMIT, || {
+            ensure!(backups()?.len() > before, "none was made");
+            Ok(())
+        })?;
+        near.must(fleet, &format!("restore --from {dir} --as db-2,wal-2"))?;
+        good.check(fleet, near, "-2")
     });
 }
 

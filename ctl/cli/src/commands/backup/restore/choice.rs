@@ -10,6 +10,7 @@ use blkrepl_backup::{Backup, Directory, History, Image, are_kin};
 use blkrepl_host::console;
 use blkrepl_transfer::member_id;
 
+use super::super::{evidence, record};
 use super::RestoreArgs;
 use crate::run::Invocation;
 
@@ -40,7 +41,7 @@ impl RestoreArgs {
         let volumes = self.volumes(all, self.named(invocation, all)?)?;
         let mut backup = self.backup(&History::of(directory.manifest()), all, &volumes)?;
         self.check_unlisted(directory, &volumes, backup)?;
-        self.check_not_foreign(invocation, all, backup)?;
+        self.check_not_foreign(invocation, directory, all, backup)?;
         if self.at.is_some_and(|at| at.is_file && at.time != backup.time()) {
             console::err(format_args!(
                 "the backup that --at names is gone, so this is the one before it, of {}; --exactly refuses that",
@@ -106,9 +107,11 @@ impl RestoreArgs {
     }
 
     /// Fails if the newest `backup` is another cluster's, while a volume of this cluster has backups under its name.
+    /// The far site of that volume's mirror is no other cluster.
     fn check_not_foreign(
         &self,
         invocation: &Invocation,
+        directory: &Directory,
         all: &[Backup<'_>],
         backup: Backup<'_>,
     ) -> Result<()> {
@@ -123,8 +126,11 @@ impl RestoreArgs {
                 continue;
             }
             let status = invocation.partial_status(&[&image.volume])?;
-            let id = status.volume(&image.volume).map(|volume| &volume.id);
-            if let Some(own) = others.rfind(|other| Some(&other.volume_id) == id) {
+            let Some(volume) = status.volume(&image.volume) else { continue };
+            let Some(own) = others.rfind(|other| other.volume_id == volume.id) else { continue };
+            let on_record =
+                evidence::on_record(invocation, &status, &[volume], directory, &record::impatient())?;
+            if !on_record.iter().any(|evidence| evidence.is_of(image)) {
                 return Err(Refusal::invalid(format!(
                     "the newest backup of {} is another cluster's. Choose --at {} for this cluster's, or else --at {}",
                     image.volume, own.file, image.file
