@@ -136,9 +136,10 @@ impl<'d> ImageReader<'d> {
         needed.try_for_each(|((file, _), _)| self.directory.length(file).map(drop))
     }
 
-    /// Keeps the next backup from resting on a damaged file, unless the directory is read-only.
+    /// Keeps the next backup from resting on a damaged file, unless the directory is read-only. No file above it in
+    /// this chain has replaced the damaged block, so their backups lack that block too.
     fn note_damage(&self, file: &Image) {
-        for image in [file, self.image] {
+        for (image, _) in self.files.iter().skip_while(|(image, _)| image.file != file.file) {
             let _read_only = self.directory.mark(image, Some(Mark::Damaged));
         }
     }

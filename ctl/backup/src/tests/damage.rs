@@ -45,6 +45,20 @@ fn a_block_is_lost_only_for_the_backups_that_have_not_replaced_it() {
 }
 
 #[test]
+fn a_restore_that_meets_damage_marks_each_backup_down_to_the_damaged_file() {
+    let Some((_top, mut rig)) = Rig::new("backup_between", 64 * BLOCK) else { return };
+    let mut back_up = |blocks| {
+        write_plain(&mut rig, blocks);
+        rig.back_up().image
+    };
+    let [_whole, damaged, between, newest] = [0..8, 8..16, 16..17, 17..18].map(&mut back_up);
+    rig.spoil(&damaged, 9);
+    assert!(rig.restore(&newest, false).unwrap_err().is::<Damage>());
+    let marked = [&damaged.file, &between.file, &newest.file];
+    assert_eq!(Vec::from_iter(rig.open().listing().problems.into_keys()), marked);
+}
+
+#[test]
 fn pruning_spares_the_last_whole_backup() {
     let Some((_top, mut rig)) = Rig::new("backup_heirs", 64 * BLOCK) else { return };
     write_plain(&mut rig, 0..8);
