@@ -135,3 +135,17 @@ fn a_new_plan_does_not_take_the_empty_mount_point_of_a_former_one() {
         findings(cluster, &[]).map(drop)
     });
 }
+
+#[test]
+fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
+    with_backups("backup_namesake", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        json(command(cluster, "n1", &top.join("target"), "backup plan vol0 --to DIR --every 366d"))?;
+        findings(cluster, &[])?;
+        let told = |script| anyhow::Ok(shell(cluster, "n1", top, script)?.ok()?.stderr);
+        let copy = told("cp -a target vol0 && blkrepl backup list vol0")?;
+        ensure!(copy.contains("not the plan vol0"), "{copy}");
+        let spelled = told("blkrepl backup list ./vol0")?;
+        ensure!(!spelled.contains("not the plan"), "{spelled}");
+        Ok(())
+    });
+}

@@ -7,6 +7,7 @@ use blkrepl_api::health::listed;
 use blkrepl_api::plans::GroupView;
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::Directory;
+use blkrepl_host::console;
 
 use crate::run::Invocation;
 
@@ -18,16 +19,20 @@ pub(super) enum Named {
 }
 
 impl Named {
-    /// A directory that has backups comes before a plan of the same name. `PLAN/NAME` is one directory of a plan with
-    /// a label.
+    /// A directory that has backups comes before a plan of the same name, as in earlier releases. `PLAN/NAME` is one
+    /// directory of a plan with a label.
     pub(super) fn of(invocation: &Invocation, path: &Path) -> Self {
         let mut parts = path.iter();
         let name = parts.next().and_then(|name| name.to_str());
-        let name = if path.is_relative() && Directory::is_absent(path) { name } else { None };
+        let name = if path.is_relative() { name } else { None };
         let plans =
             name.and_then(|name| invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok());
         let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::below(path, &[]) };
         let to = Path::new(&plan.spec.settings.to);
+        if !Directory::is_absent(path) {
+            warn_of_namesake(path, &plan.name, to);
+            return Self::One(path.into());
+        }
         match parts.next() {
             Some(_) if plan.spec.labels.is_empty() || parts.next().is_some() => Self::One(path.into()),
             Some(below) => Self::One(to.join(below)),
@@ -57,6 +62,20 @@ impl Named {
         } else {
             Self::Several(dirs.into_iter().map(with_volumes).collect())
         }
+    }
+}
+
+/// Warns if a relative `path` has backups, and is not in the target `to` of the plan whose name it begins with.
+fn warn_of_namesake(path: &Path, plan: &str, to: &Path) {
+    // The target is not looked at, because it may hang.
+    let Ok(whole) = std::path::absolute(path) else { return };
+    if !whole.starts_with(to) {
+        console::err(format_args!(
+            "{} IS THE DIRECTORY {} here, and not the plan {plan}, which backs up to {}",
+            path.display(),
+            whole.display(),
+            to.display()
+        ));
     }
 }
 
