@@ -1,4 +1,5 @@
-//! Places that are not what they seem: remote ones, one whose lock is lost, one without its mount, and another one each night.
+//! Places that are not what they seem: remote ones, one whose lock is lost, one without its mount, one with the name
+//! of a plan, and another one each night.
 
 use std::fs;
 use std::path::Path;

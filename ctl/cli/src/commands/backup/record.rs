@@ -302,8 +302,8 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// What the directory held at the last look. A place without a record may have an older copy of a directory that the
-    /// cluster has seen elsewhere, or for an earlier plan.
+    /// What the directory held at the last look. A place without a record may have an older copy of a directory that
+    /// the cluster has seen elsewhere, or for an earlier plan.
     fn before(&self, volume: &'a VolumeView, evidence: &Evidence, directory: &Directory) -> Holding {
         let found = self.found.borrow();
         let recorded = self.known(volume).map(|known| &known.holding).filter(|it| it.directory.is_some());
