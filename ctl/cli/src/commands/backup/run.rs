@@ -243,11 +243,21 @@ impl BackupRunArgs {
         });
         match &worked {
             Ok(_) if group.failure.is_some() || plan.trouble.is_some() => record.recovery(),
-            Err(error) if !interrupt.is_set() => record.failure(error, None),
+            Err(error) if !interrupt.is_set() && !has_left(invocation, plan, group) => {
+                record.failure(error, None)
+            }
             _ => {}
         }
         worked
     }
+}
+
+/// Whether the plan was removed or moved during the work. No later backup would then end a failure on record.
+fn has_left(invocation: &Invocation, plan: &PlanView, group: &GroupView) -> bool {
+    invocation.catch_up();
+    let has_it =
+        |now: &PlanView| now.name == plan.name && now.groups.iter().any(|it| it.place == group.place);
+    invocation.ask(&request::BackupPlans { name: None }).is_ok_and(|plans| !plans.iter().any(has_it))
 }
 
 /// The rule of a plan.
