@@ -1,12 +1,10 @@
 //! What planning costs the leader of a large cluster: whether it keeps its lease, and how much of a processor it takes
-//! while nothing is to do. All nodes run on this machine, and a quarter of them have replicas. The voters come first
-//! when processors are short, as if they had machines of their own.
+//! while nothing is to do. All nodes run on this machine, and a quarter of them have replicas.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::usage::cpu_time;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, status};
@@ -36,10 +34,10 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
     let mut bed = Bed::start_as(&options.dir, ClusterOptions::with_data_nodes(1 << 20, nodes as u64))?;
     create(&mut bed.cluster, volumes, nodes.div_ceil(4).max(3))?;
     let cluster = &bed.cluster;
+    let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
 
     let (rest, idle) = if options.quick { (IDLE / 5, IDLE / 5) } else { (REST, 6 * IDLE) };
     std::thread::sleep(rest);
-    let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
     let before = cpu_time(cluster.process(&leader)?)?;
     std::thread::sleep(idle);
     let used = cpu_time(cluster.process(&leader)?)?.saturating_sub(before);
@@ -55,14 +53,13 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
 }
 
 /// Creates the volumes on the first nodes, the `holders`. The other nodes rest meanwhile unless they vote, because each
-/// commit would cost this machine their work too. In the end, the nodes without a vote get the lowest priority.
+/// commit would cost this machine their work too.
 fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
     cluster.wait_formed()?;
     let holders = Vec::from_iter((1..=holders).map(|number| format!("n{number}")));
     let nodes = cluster.status_of(PRIMARY)?.nodes;
     let learners = nodes.iter().filter(|node| node["votes"] != true).map(|node| status::text(&node["name"]));
-    let learners = Vec::from_iter(learners.map(String::from));
-    let resting = Vec::from_iter(learners.iter().filter(|name| !holders.contains(name)).cloned());
+    let resting = Vec::from_iter(learners.map(String::from).filter(|name| !holders.contains(name)));
     cluster.kill_at_once(&resting)?;
     let pair = |number: usize| [number, number + 1].map(|at| &*holders[at % holders.len()]).join(",");
     cluster.create_many_on(0..volumes, 1 << 20, pair)?;
@@ -72,10 +69,6 @@ fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
             ensure!(has_lease(&cluster.node(node)?.admin)?, "{node} has no lease");
             Ok(())
         })?;
-    }
-    for node in &learners {
-        let pid = cluster.process(node)?.to_string();
-        run_ok("chrt", &["--idle", "--all-tasks", "--pid", "0", &pid], LIMIT)?;
     }
     cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)
 }
