@@ -132,6 +132,7 @@ impl Attachments {
         self.of(volume, |connected| ReadingHosts {
             all: connected.clients().into_iter().map(str::to_owned).collect(),
             of_snapshots: connected.snapshot_readers(only),
+            of_volume: Some(connected.live_clients()),
             is_complete: is_served && connected.is_complete(Instant::now()),
         })
     }

@@ -76,13 +76,18 @@ fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
         ensure!(text(&failed["text"]).contains("wal is empty"), "{failed}");
         // As a timer would.
         must("backup vol0,wal --to DIR --every 1h")?;
+        // A backup reads the snapshots of the empty volumes all through the restore.
+        let reader = Held::before_copying(command(cluster, "n1", dir, "backup vol0,wal --to DIR"), top)?;
         must("restore --from DIR")?;
+        reader.release()?;
         check()?;
         let why = must("why shop")?;
         for point in items(&why["recovery"]["points"]).iter().filter(|point| point["kind"] == "snapshot") {
             check_volume(cluster, &format!("vol0@{}", text(&point["name"])), &models[0].content)?;
         }
         findings(cluster, &[])?;
+        must("restore --from DIR --volume vol0 --as copy")?;
+        check_volume(cluster, "copy", &models[0].content)?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)
     });
 }

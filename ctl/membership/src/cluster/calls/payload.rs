@@ -264,6 +264,9 @@ pub struct ReadingHosts {
     pub all: BTreeSet<String>,
     /// Those that read the snapshots in question.
     pub of_snapshots: BTreeSet<String>,
+    /// Those that are connected to the volume itself. An older release does not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub of_volume: Option<BTreeSet<String>>,
     /// Every device has had the time to reconnect.
     pub is_complete: bool,
 }

@@ -8,7 +8,7 @@ use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_membership::cluster::lookup::{check_level, find_volume};
 
 use super::room;
-use super::users::{CLOSING_TIMEOUT, LEAVING_TIMEOUT, check_unused};
+use super::users::{CLOSING_TIMEOUT, LEAVING_TIMEOUT, check_content_unused};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 
@@ -27,7 +27,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     {
         // A reader may be a backup plan that looks whether the volume is still empty.
         let timeout = if record.holder().is_some() { CLOSING_TIMEOUT } else { LEAVING_TIMEOUT };
-        check_unused(&ops.cluster, record, |_| false, timeout).await?;
+        check_content_unused(&ops.cluster, record, timeout).await?;
     }
     if let Some(bytes) = fill_bytes {
         room::claim_for(&ops.cluster, record, record.geometry.size(), bytes).await?;

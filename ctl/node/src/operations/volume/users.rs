@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, Refused, User, VolumeRecord};
-use blkrepl_core::types::VolumeId;
-use blkrepl_membership::cluster::rpc::CALL_TIMEOUT;
+use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_membership::cluster::rpc::{CALL_TIMEOUT, CallError};
 use blkrepl_membership::cluster::{Cluster, calls};
 
 use crate::operations::poll::Tries;
@@ -51,6 +51,51 @@ pub(crate) async fn check_unused(
     is_in_the_way: fn(&User) -> bool,
     leave_timeout: Duration,
 ) -> Result<(), Refusal> {
+    check_left(cluster, record, is_in_the_way, Clients::All, leave_timeout).await
+}
+
+/// As [`check_unused`], for a command that changes only the live content. Readers of snapshots may stay: a backup
+/// of several volumes reads one while it waits for another, which this command may have closed already.
+pub(crate) async fn check_content_unused(
+    cluster: &Cluster,
+    record: &VolumeRecord,
+    leave_timeout: Duration,
+) -> Result<(), Refusal> {
+    check_left(cluster, record, |_| false, Clients::OfContent, leave_timeout).await
+}
+
+/// Which clients are in the way of a command.
+#[derive(Clone, Copy)]
+enum Clients {
+    All,
+    OfContent,
+}
+
+impl Clients {
+    async fn ask(
+        self,
+        cluster: &Cluster,
+        primary: NodeId,
+        volume: VolumeId,
+    ) -> Result<Vec<String>, CallError> {
+        match self {
+            Self::All => cluster.call(primary, calls::Clients { volume }, CALL_TIMEOUT).await,
+            Self::OfContent => {
+                let hosts =
+                    cluster.call(primary, calls::Readers { volume, only: None }, CALL_TIMEOUT).await?;
+                Ok(Vec::from_iter(hosts.of_volume.unwrap_or(hosts.all)))
+            }
+        }
+    }
+}
+
+async fn check_left(
+    cluster: &Cluster,
+    record: &VolumeRecord,
+    is_in_the_way: fn(&User) -> bool,
+    clients: Clients,
+    leave_timeout: Duration,
+) -> Result<(), Refusal> {
     let leaving = Tries::within(LEAVING_TIMEOUT, POLL_INTERVAL);
     let closing = Tries::within(leave_timeout, POLL_INTERVAL);
     loop {
@@ -63,7 +108,7 @@ pub(crate) async fn check_unused(
         state.check_users(now, |user| !user.is_client() && is_in_the_way(user))?;
         let mut connected = Vec::new();
         if let Some(primary) = now.primary {
-            let asked = cluster.call(primary.node, calls::Clients { volume: record.id }, CALL_TIMEOUT).await;
+            let asked = clients.ask(cluster, primary.node, record.id).await;
             connected =
                 asked.map_err(|error| error.naming(&state.node_label(primary.node), "name its clients"))?;
         }

@@ -216,6 +216,11 @@ impl Connected {
         self.all().map(|c| c.client.as_str()).collect()
     }
 
+    /// The clients that have a connection to the live volume.
+    pub(super) fn live_clients(&self) -> BTreeSet<String> {
+        self.all().filter(|c| !matches!(c.serves, Serves::Snapshot(_))).map(|c| c.client.clone()).collect()
+    }
+
     /// The clients that read this snapshot, or any.
     pub(super) fn snapshot_readers(&self, only: Option<PointId>) -> BTreeSet<String> {
         let reads = |serves| matches!(serves, Serves::Snapshot(id) if only.is_none_or(|only| only == id));
