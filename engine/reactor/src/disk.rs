@@ -223,6 +223,14 @@ enum ZeroStep {
     Flush,
 }
 
+static META_WRITES: AtomicU64 = AtomicU64::new(0);
+
+/// The sum of the metadata writes that all replicas in this process have counted. While it stays the same, so does the
+/// count of each replica.
+pub fn meta_writes() -> u64 {
+    META_WRITES.load(Ordering::Acquire)
+}
+
 /// Counts the durable writes of superblock and intent map, as [`Image::writes`](blkrepl_core::meta::Image::writes)
 /// does.
 pub(super) struct MetaWrites {
@@ -245,8 +253,10 @@ impl MetaWrites {
             self.half = !self.half;
         }
         let of_intents = self.layout.is_intent(at) && len == META_GROUP_LEN;
-        let whole = (at < SUPERBLOCKS_END && !self.half) || of_intents;
-        self.total.fetch_add(u64::from(whole), Ordering::Relaxed);
+        if (at < SUPERBLOCKS_END && !self.half) || of_intents {
+            self.total.fetch_add(1, Ordering::Relaxed);
+            META_WRITES.fetch_add(1, Ordering::Release);
+        }
     }
 }
 

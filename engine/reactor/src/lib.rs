@@ -74,6 +74,7 @@ pub use client::{
 };
 pub use clients::CONNECTIONS_MAX as VOLUME_CONNECTIONS_MAX;
 pub use clock::boot_time;
+pub use disk::meta_writes;
 pub use error::ReactorError;
 pub use handle::{
     CONNECTIONS_WAITING_MAX, CommandReply, DialLink, ForceReply, ReactorOptions, UNREAD_TIMEOUT,

@@ -20,8 +20,10 @@ use super::{SlotPhase, Volumes};
 
 /// Interval between two measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
-/// The same on a node with a pool on LVM, whose commands read all disks.
-const LVM_MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+/// The same for each replica of a node that has so many that this is longer.
+const INTERVAL_PER_REPLICA: Duration = Duration::from_millis(10);
+/// The longest interval, and that of a node with a pool on LVM, whose commands read all disks.
+const MEASURE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The least pause between two measurements in the background, so that a burst of changes causes few.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
@@ -141,7 +143,9 @@ impl Volumes {
             tokio::time::sleep(PAUSE_MIN).await;
             let is_lvm = |(_, backing): (_, &Backing)| matches!(backing, Backing::Lvm { .. });
             let has_lvm = self.cluster.state().pools.of(self.cluster.config.id).any(is_lvm);
-            let interval = if has_lvm { LVM_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
+            let replicas = u32::try_from(self.lock().len()).unwrap_or(u32::MAX);
+            let least = if has_lvm { MEASURE_INTERVAL_MAX } else { MEASURE_INTERVAL };
+            let interval = (INTERVAL_PER_REPLICA * replicas).clamp(least, MEASURE_INTERVAL_MAX);
             let _or_due = tokio::time::timeout(interval, self.gauge.changed.notified()).await;
         }
     }

@@ -28,7 +28,7 @@ pub mod verify;
 mod written;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -98,6 +98,8 @@ pub struct Volumes {
     opening: Semaphore,
     /// Signals that a replica has begun to run.
     opened: Notify,
+    /// How often that has happened.
+    openings: AtomicU64,
     /// The queue and the budget of the resyncs.
     pub resyncs: Arc<resyncs::Resyncs>,
     /// The copiers' wishes for more snapshot space.
@@ -233,6 +235,7 @@ impl Volumes {
             dialer,
             opening: Semaphore::new(OPENING_MAX),
             opened: Notify::new(),
+            openings: AtomicU64::new(0),
             resyncs: Arc::default(),
             wishes: snapshots::RoomWishes::default(),
         })
@@ -331,6 +334,7 @@ impl Volumes {
         self.opened.notify_one();
         self.gauge.wake();
         let mut volumes = self.lock();
+        self.openings.fetch_add(1, Ordering::Relaxed);
         let Some(slot) = volumes.get_mut(&id) else { return };
         match result {
             Ok(running) if self.cluster.is_stopping() => running.end(),

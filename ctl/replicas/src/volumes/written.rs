@@ -5,15 +5,17 @@
 //! seconds.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::{LogIndex, VolumeId, Written};
 use blkrepl_disks::files::WriteCount;
 use blkrepl_host::task;
+use blkrepl_reactor::meta_writes;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{SlotPhase, Volumes};
+use super::{ReplicaEntry, SlotPhase, Volumes};
 use crate::crowd;
 
 /// Interval at which the replicas' counts of metadata writes are polled.
@@ -42,19 +44,19 @@ impl Volumes {
                 pause = RECORD_INTERVAL_MIN;
                 sleep(pause).await;
             }
-            let due =
-                self.counts(|counts| counts.filter(|count| count.is_due()).cloned().collect::<Vec<_>>());
+            let due = self.unrecorded_counts();
             if !due.is_empty() {
                 let _logged = task::spawn_blocking(move || due.iter().for_each(|count| count.record())).await;
             }
         }
     }
 
-    fn counts<R>(&self, read: impl FnOnce(&mut dyn Iterator<Item = &Arc<WriteCount>>) -> R) -> R {
-        read(&mut self.lock().values().filter_map(|slot| match &slot.phase {
-            SlotPhase::Running(running) => Some(&running.count),
+    fn unrecorded_counts(&self) -> Vec<Arc<WriteCount>> {
+        let due = |slot: &ReplicaEntry| match &slot.phase {
+            SlotPhase::Running(running) if running.count.is_due() => Some(Arc::clone(&running.count)),
             _ => None,
-        }))
+        };
+        self.lock().values().filter_map(due).collect()
     }
 
     /// Records the replicas' counts of metadata writes in the cluster state, at a limited rate, until the task is
@@ -62,12 +64,11 @@ impl Volumes {
     pub async fn note_writes(self: Arc<Self>) {
         // Rate limiter: the time at which the notes so far would have been sent at one per `NOTE_INTERVAL`.
         let mut paid = Instant::now();
-        // The log index and the sum of the counts at which there was last nothing to note.
-        let mut settled = (LogIndex(0), 0);
+        // The log index, the writes and the openings at which there was last nothing to note.
+        let mut settled = (LogIndex(0), 0, 0);
         loop {
             sleep(POLL_INTERVAL).await;
-            let sum = self.counts(|counts| counts.filter_map(|count| count.get()).fold(0, u64::wrapping_add));
-            let now = (self.cluster.state().applied, sum);
+            let now = (self.cluster.state().applied, meta_writes(), self.openings.load(Ordering::Relaxed));
             let replicas = if now == settled { Vec::new() } else { self.not_noted() };
             if replicas.is_empty() {
                 settled = now;

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Attachments, change};
 use crate::exports::client_host::applicant_name;
+use crate::selection::Selection;
 
 /// How often [`fence`] looks whether the reactor has closed the connections.
 pub(super) const CLOSED_INTERVAL: Duration = Duration::from_millis(1);
@@ -62,11 +63,11 @@ pub async fn fence(attachments: &Attachments, volume: VolumeId, index: LogIndex,
 }
 
 /// Ends each pair of which a host stays away. A service ends its pairs by itself.
-pub(super) async fn end_lapsed_pairs(attachments: &Arc<Attachments>) {
+pub(super) async fn end_lapsed_pairs(attachments: &Arc<Attachments>, paired: &mut Selection) {
     let state = attachments.cluster.state();
     let by = attachments.cluster.me();
-    let paired = state.volumes.values().filter(|it| it.pair().is_some() && it.primary == Some(by));
-    for record in paired.filter(|it| !state.is_migrating(it.id)) {
+    let paired = paired.of(&state, |it| it.pair().is_some() && it.primary == Some(by));
+    for record in paired.iter().filter(|id| !state.is_migrating(**id)).map(|id| &state.volumes[id]) {
         let is_served = attachments.volumes.serves(record.id) == Some(true);
         let lapsed =
             attachments.of(record.id, |connected| connected.lapsed(record, is_served, Instant::now()));

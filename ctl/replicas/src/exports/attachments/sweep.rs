@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::VolumeId;
+use blkrepl_host::sync::lock;
 use tokio::time::Instant;
 
 use super::{Attachments, HOLDER_TIMEOUT, attach, detach, grants};
 use crate::crowd;
+use crate::selection::Selection;
 
 /// How long an attachment stays on record after its client has gone, unless another client arrives. A client that
 /// reconnects often thus does not need a Raft commit each time.
@@ -56,33 +58,38 @@ async fn settle(attachments: &Attachments, volume: VolumeId, delay: Duration) {
 /// Keeps the recorded attachments in line with the connected clients, until the task is dropped.
 pub async fn sweep(attachments: Arc<Attachments>) {
     let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
+    let mut attached = Selection::default();
+    let mut paired = Selection::default();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             () = attachments.unrecorded.notified() => {}
         }
-        settle_all(&attachments, DETACH_DELAY).await;
-        grants::end_lapsed_pairs(&attachments).await;
+        settle_all(&attachments, &mut attached, DETACH_DELAY).await;
+        grants::end_lapsed_pairs(&attachments, &mut paired).await;
     }
 }
 
 /// Notes when this node is a primary that does not serve. [`sweep`] would miss that while it waits for a quorum.
 pub async fn note_pauses(attachments: Arc<Attachments>) {
+    let mut primaries = Selection::default();
+    let me = attachments.cluster.me();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let state = attachments.cluster.state();
-        let me = attachments.cluster.me();
-        for record in state.volumes.values().filter(|it| it.primary == Some(me)) {
-            if attachments.volumes.serves(record.id) != Some(true) {
-                attachments.of(record.id, |connected| connected.interrupted = Some(Instant::now()));
+        for &id in primaries.of(&attachments.cluster.state(), |volume| volume.primary == Some(me)) {
+            if attachments.volumes.serves(id) != Some(true) {
+                attachments.of(id, |connected| connected.interrupted = Some(Instant::now()));
             }
         }
     }
 }
 
-async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
+/// Settles the volumes that are `attached`, or have a connection.
+async fn settle_all(attachments: &Arc<Attachments>, attached: &mut Selection, delay: Duration) {
     let state = attachments.cluster.state();
     let me = attachments.cluster.me();
+    let mut ids = lock(&attachments.watched).clone();
+    ids.extend(attached.of(&state, |volume| volume.primary == Some(me) && volume.attached.is_some()));
     let before = Instant::now().checked_sub(delay);
     let is_due = |record: &&VolumeRecord| {
         attachments.of(record.id, |connected| match &record.attached {
@@ -90,7 +97,8 @@ async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
             None => connected.unrecorded(record).is_some(),
         })
     };
-    let due = state.volumes.values().filter(|v| !v.shared && v.primary == Some(me)).filter(is_due);
+    let records = ids.iter().filter_map(|id| state.volumes.get(id));
+    let due = records.filter(|v| !v.shared && v.primary == Some(me)).filter(is_due);
     let job = |record: &VolumeRecord| {
         let attachments = Arc::clone(attachments);
         let volume = record.id;
@@ -103,8 +111,9 @@ async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
 /// Before this node stops: ends the attachments whose clients have just gone. The next primary could not tell that
 /// they have, and would keep other hosts out, and the volume from being deleted, for a minute.
 pub async fn end_left(attachments: &Arc<Attachments>) {
+    let attached = &mut Selection::default();
     let _without_a_quorum =
-        tokio::time::timeout(HOLDER_TIMEOUT, settle_all(attachments, Duration::ZERO)).await;
+        tokio::time::timeout(HOLDER_TIMEOUT, settle_all(attachments, attached, Duration::ZERO)).await;
 }
 
 /// The same for one volume, before this node gives up its role as the primary.
