@@ -8,12 +8,13 @@ use blkrepl_api::checksums::{AcceptView, BadRange, ChecksumView};
 use blkrepl_api::request::{Verify, VerifyAccept};
 use blkrepl_api::verify::{RunState, VerifyRun};
 use blkrepl_api::{Refusal, RefusalKind, when};
-use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::CommandError;
 use blkrepl_core::types::{ChecksumStatus, VolumeId};
 use blkrepl_membership::cluster::calls::{self, Handler};
 use blkrepl_membership::cluster::lookup::{check_open, find_node, find_volume};
-use tokio::time::sleep;
+use blkrepl_replicas::selection::Selection;
+use tokio::time::{sleep, timeout};
 
 use super::{PRIMARY_TIMEOUT, check_in_sync, primary_of, refusal_of};
 use crate::operations::Operations;
@@ -23,6 +24,8 @@ use crate::operations::volume::snapshot_space::inventory;
 
 /// How often a node looks whether its replicas lack checksums.
 const COVER_INTERVAL: Duration = Duration::from_secs(1);
+/// What each replica adds to that interval, while none lacks anything and the cluster state stays the same.
+const INTERVAL_PER_REPLICA: Duration = Duration::from_millis(10);
 /// How long the primary waits until it serves, and has no bad block left.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -128,9 +131,10 @@ impl Lack {
     }
 }
 
-fn has_new_member(earlier: &ClusterState, volume: &VolumeRecord) -> bool {
-    let old = earlier.volumes.get(&volume.id);
-    old.is_some_and(|old| volume.in_sync.iter().any(|member| !old.in_sync.contains(member)))
+/// True if a replica has joined the members since `old`, or may have left them and come back.
+fn has_new_member(old: &VolumeRecord, volume: &VolumeRecord) -> bool {
+    volume.in_sync.iter().any(|member| !old.in_sync.contains(member))
+        || volume.in_sync.len() > 1 && volume.epoch.0 > old.epoch.0 + 1
 }
 
 /// Has a volume verified once whenever its replica on this node [`needs_reading`], or its disk is suspect, or it has
@@ -139,29 +143,29 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
     let mut states = ops.cluster.control.cluster_state();
     let mut lacks = BTreeMap::new();
     let mut earlier = ops.state();
+    let mut summed = Selection::default();
     loop {
         let state = states.borrow_and_update().clone();
-        let is_summed =
-            |volume: &&VolumeRecord| volume.settings.checksums && volume.replica(ops.config.id).is_some();
+        let ids = summed.of(&state, |it| it.settings.checksums && it.replica(ops.config.id).is_some());
         let mut before = std::mem::take(&mut lacks);
-        let mut has_any = false;
-        for volume in state.volumes.values().filter(is_summed) {
-            has_any = true;
+        for volume in ids.iter().map(|id| &state.volumes[id]) {
             let Some(sums) = status_here(ops, volume.id).filter(|sums| sums.trouble.is_none()) else {
                 continue;
             };
             let record = || ops.verifications.get(volume.id);
             let is_suspect =
                 |now| ChecksumView::of(&sums, now).is_suspect(record().and_then(|it| it.last), now);
-            let may_heal = sums.bad > 0
-                && (has_new_member(&earlier, volume)
-                    || matches!(before.get(&volume.id), Some(Lack::Noticed(_))));
+            let has_new_source = sums.bad > 0
+                && earlier.volumes.get(&volume.id).is_some_and(|old| has_new_member(old, volume));
+            // A run that has begun earlier may have passed the bad blocks without that member.
+            let known = if has_new_source { None } else { before.remove(&volume.id) };
+            let may_heal = has_new_source || sums.bad > 0 && matches!(known, Some(Lack::Noticed(_)));
             if !(needs_reading(&sums) || may_heal || sums.counts.damaged > 0 && is_suspect(when::now())) {
                 continue;
             }
             let newest = record().map(|record| record.run);
             let noticed = Lack::Noticed(newest.as_ref().map(|run| (run.started, run.state)));
-            let mut lack = before.remove(&volume.id).unwrap_or(noticed);
+            let mut lack = known.unwrap_or(noticed);
             let is_due = lack.needs_run(newest.as_ref()) && check_in_sync(&state, volume).is_ok();
             let wanted = Verify { volume: volume.name.clone(), restart: true, ..Verify::default() };
             if is_due && super::begin(ops, wanted).await.is_ok() {
@@ -170,9 +174,13 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
             lacks.insert(volume.id, lack);
         }
         earlier = state;
-        if has_any {
-            sleep(COVER_INTERVAL).await;
-        } else if states.changed().await.is_err() {
+        sleep(COVER_INTERVAL).await;
+        let rest = match u32::try_from(ids.len()).unwrap_or(u32::MAX) {
+            0 => Duration::MAX,
+            replicas if lacks.is_empty() => INTERVAL_PER_REPLICA * replicas,
+            _ => Duration::ZERO,
+        };
+        if let Ok(Err(_stopped)) = timeout(rest, states.changed()).await {
             return;
         }
     }
@@ -180,7 +188,19 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_core::types::Epoch;
+    use blkrepl_membership::cluster::fixture::record;
+
     use super::*;
+
+    #[test]
+    fn a_member_counts_as_new_also_if_it_has_left_and_come_back_between_two_looks() {
+        let old = record();
+        let later = |by| VolumeRecord { epoch: Epoch(old.epoch.0 + by), ..record() };
+        let alone = |by| VolumeRecord { in_sync: old.in_sync[..1].to_vec(), ..later(by) };
+        assert!(has_new_member(&alone(0), &later(1)) && has_new_member(&old, &later(2)));
+        assert!(!has_new_member(&old, &later(1)) && !has_new_member(&old, &alone(3)));
+    }
 
     #[test]
     fn one_run_is_asked_for_unless_an_operator_has_stopped_one() {
