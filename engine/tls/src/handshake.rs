@@ -10,7 +10,7 @@ use std::sync::Arc;
 use blkrepl_core::types::{Fingerprint, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, UnbufferedClientConnection};
-use rustls::crypto::ring::cipher_suite;
+use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -100,7 +100,7 @@ impl Handshake {
         let hints = identity.trusted.iter().map(|anchor| DistinguishedName::in_sequence(&anchor.subject));
         let verifier =
             HasKey { algorithms: provider.signature_verification_algorithms, hints: hints.collect() };
-        let mut config = ServerConfig::builder_with_provider(provider)
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
@@ -117,9 +117,10 @@ impl Handshake {
     /// # Errors
     /// The system's random number generator failed.
     pub fn client(identity: &Identity, purpose: Purpose, expect: Expect<'_>) -> Result<Self, TlsError> {
-        let provider = provider(purpose);
+        // A server of rustls takes P-384 whenever it is offered, and ring computes that curve slowly.
+        let provider = CryptoProvider { kx_groups: vec![kx_group::X25519], ..provider(purpose) };
         let verifier = HasKey { algorithms: provider.signature_verification_algorithms, hints: Vec::new() };
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
@@ -174,7 +175,7 @@ impl Handshake {
         Ok(if self.state().is_handshaking() { HEADER_LEN } else { 0 })
     }
 
-    fn state(&self) -> &CommonState {
+    pub(crate) fn state(&self) -> &CommonState {
         match &self.end {
             Endpoint::Client(connection) => connection,
             Endpoint::Server(connection) => connection,
@@ -271,13 +272,13 @@ fn follow<Data>(
     (status.discard, flow)
 }
 
-fn provider(purpose: Purpose) -> Arc<CryptoProvider> {
+fn provider(purpose: Purpose) -> CryptoProvider {
     let chacha = cipher_suite::TLS13_CHACHA20_POLY1305_SHA256;
     let cipher_suites = match purpose {
         Purpose::Device => vec![chacha],
         _ => vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_256_GCM_SHA384, chacha],
     };
-    Arc::new(CryptoProvider { cipher_suites, ..super::provider() })
+    CryptoProvider { cipher_suites, ..super::provider() }
 }
 
 fn protocols(purpose: Purpose) -> Vec<Vec<u8>> {

@@ -55,6 +55,15 @@ fn a_server_learns_what_a_certificate_is_worth() {
 }
 
 #[test]
+fn two_nodes_agree_on_the_quickest_key_exchange() {
+    let node = Cluster::new().node(1, &key());
+    let client = Handshake::client(&node, Purpose::Plain, Expect::Host(ANY_NODE)).unwrap();
+    let (client, _) = shake(client, Handshake::server(&node, Purpose::Plain).unwrap());
+    let group = client.state().negotiated_key_exchange_group().map(|group| group.name());
+    assert_eq!(group, Some(rustls::NamedGroup::X25519));
+}
+
+#[test]
 fn a_client_talks_to_the_server_that_it_expects_and_no_other() {
     let ours = Cluster::new();
     let theirs = Cluster::new();
