@@ -8,14 +8,14 @@ use serde::Serialize;
 
 use crate::backups::TargetStatus;
 use crate::groups::Groups;
-use crate::health::{Severity, is_standby, listed, mirror_of, quoted};
+use crate::health::{Severity, is_lost, is_standby, listed, mirror_of, quoted};
 use crate::mirrors::MirrorRole;
 use crate::protection::{DatedPoint, is_in_future};
 use crate::services::ServiceView;
 use crate::table::table;
 use crate::time::span;
 use crate::verify::date;
-use crate::{ReplicaState, ReplicaView, StatusView, VolumeView, when, word};
+use crate::{StatusView, VolumeView, when, word};
 
 /// The answers for one service, or one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -200,15 +200,6 @@ impl Recovery {
         }
         text
     }
-}
-
-/// True if each replica of the volume has failed or is blank, or its node does not answer.
-pub fn is_lost(status: &StatusView, volume: &VolumeView) -> bool {
-    let is_away =
-        |replica: &ReplicaView| status.nodes.iter().any(|it| it.name == replica.node && !it.reachable);
-    let is_lost =
-        |replica: &ReplicaView| replica.state == ReplicaState::Failed || replica.is_blank || is_away(replica);
-    !volume.serving && volume.replicas.iter().all(is_lost)
 }
 
 /// True if no replica of the volume runs, and the cluster could restore it in place.

@@ -13,7 +13,7 @@ use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
 use crate::time::{exact_span, span};
-use crate::{StatusView, VolumeView, labels, plans, when};
+use crate::{ReplicaState, ReplicaView, StatusView, VolumeView, labels, plans, when};
 
 /// More volumes than this have shared a plan by a label, and not one instant.
 const GROUP_MAX: usize = 16;
@@ -58,6 +58,15 @@ pub(super) fn of_volume(status: &StatusView, groups: &Groups<'_>, volume: &Volum
         found.push((K::Unprotected, format!("volume {name} has no backup plan"), advice));
     }
     found
+}
+
+/// True if each replica of the volume has failed or is blank, or its node does not answer.
+pub fn is_lost(status: &StatusView, volume: &VolumeView) -> bool {
+    let is_away =
+        |replica: &ReplicaView| status.nodes.iter().any(|it| it.name == replica.node && !it.reachable);
+    let is_lost =
+        |replica: &ReplicaView| replica.state == ReplicaState::Failed || replica.is_blank || is_away(replica);
+    !volume.serving && volume.replicas.iter().all(is_lost)
 }
 
 /// A path as a shell takes it.
@@ -176,7 +185,13 @@ fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Op
     let restore = match whole {
         Some(whole) if !target.is_suspended => {
             let restore = format!("blkrepl restore --from {place} --at {whole} --exactly --in-place");
-            format!("; if that backup is right, `{restore}`")
+            if is_lost(status, volume) {
+                format!("; if that backup is right and no copy comes back, `{restore} --lost`")
+            } else if volume.serving {
+                format!("; if that backup is right, `{restore}`")
+            } else {
+                format!("; if that backup is right, have the volume served, and then type `{restore}`")
+            }
         }
         _ => String::new(),
     };
@@ -352,6 +367,20 @@ mod tests {
                 plan.map(|_| K::Unprotected)
             );
         }
+    }
+
+    #[test]
+    fn the_advice_after_a_fork_says_what_a_volume_needs_that_is_not_served() {
+        let mut status = super::super::samples::with(Some(K::BackupsForked));
+        let advice = |status: &StatusView| {
+            let volume = status.volumes.iter().find(|volume| !volume.targets().is_empty()).unwrap();
+            forked(status, volume, &volume.targets()[0]).unwrap().2
+        };
+        assert!(advice(&status).contains("; if that backup is right, `blkrepl restore"));
+        status.volumes.iter_mut().for_each(|volume| volume.serving = false);
+        assert!(advice(&status).contains("have the volume served, and then"));
+        status.nodes.iter_mut().for_each(|node| node.reachable = false);
+        assert!(advice(&status).ends_with("--in-place --lost`"));
     }
 
     #[test]

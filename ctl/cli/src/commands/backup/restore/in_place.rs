@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
-use blkrepl_api::health::mirror_of;
+use blkrepl_api::health::{is_lost, mirror_of};
 use blkrepl_api::jobs::JobState;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::protection::BEFORE_RESTORE;
-use blkrepl_api::recovery::{is_lost, newer_at_far_site};
+use blkrepl_api::recovery::newer_at_far_site;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, retry, when};

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
-use blkrepl_api::recovery::is_lost;
+use blkrepl_api::health::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointKind};
 use blkrepl_api::{NodeKind, Refusal, RefusalKind, StatusView, request};
