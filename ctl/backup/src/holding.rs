@@ -176,7 +176,13 @@ impl<'m> Survey<'m> {
 
     /// Notes in a `holding` whether the directory has lost backups that the cluster has on record as `known`. Only a
     /// plan's directory has to be the same each time, because a timer may have several disks at one path in turn.
-    pub fn compare(holding: &mut Holding, known: &Holding, has_plan: bool) {
+    ///
+    /// A place without a record may have an older copy of a directory that the cluster has seen elsewhere, or for an
+    /// earlier plan. The `evidence` tells that.
+    pub fn compare(holding: &mut Holding, known: Option<&Holding>, evidence: &Evidence, has_plan: bool) {
+        let directory = holding.directory.clone();
+        let elsewhere = Holding { directory, serial: evidence.record.serial, ..Holding::default() };
+        let known = known.filter(|known| known.directory.is_some()).unwrap_or(&elsewhere);
         let is_other =
             has_plan && known.count > 0 && known.directory.is_some() && known.directory != holding.directory;
         let was_lost = known.has_vanished && (has_plan || known.directory == holding.directory);

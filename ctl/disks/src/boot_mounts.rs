@@ -57,7 +57,8 @@ pub fn check_mounted(dir: &Path) -> io::Result<()> {
 }
 
 /// A path without symbolic links, as far as it exists.
-pub(crate) fn real_path(path: &Path) -> PathBuf {
+#[must_use]
+pub fn real_path(path: &Path) -> PathBuf {
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.into())
 }

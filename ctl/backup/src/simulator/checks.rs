@@ -75,6 +75,7 @@ impl World {
         for image in &removed {
             let file = &image.file;
             demand(is_own(image) && !image.pinned, "B1", || format!("{} has removed {file}", terms.owner))?;
+            demand(!machine.owes_check, "B1", || format!("{file} may have lost its pin"))?;
             demand(!keeps(&terms.keep, image), "B1", || format!("the rule keeps {file}"))?;
             demand(former.is_none_or(|rule| !keeps(&rule.keep, image)), "B1", || {
                 format!("{file} had no grace")

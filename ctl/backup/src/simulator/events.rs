@@ -75,6 +75,7 @@ impl World {
             has_plan: true,
         });
         let every_s = if let Owner::Timer(every_s) = owner { Some(every_s) } else { None };
+        self.look(at, false);
         let has_room = self.back_up(at, owner, terms.as_ref(), every_s, None)?;
         self.look(at, false);
         Ok(has_room)
@@ -183,6 +184,15 @@ impl World {
         self.tell(format_args!("machine {at} takes over"));
     }
 
+    /// The plans leave the target and come back, as to another path. Only a sighting stays of each record.
+    fn renew_plans(&mut self) {
+        self.reach("new plan");
+        for machine in self.machines.iter_mut().filter(|machine| !machine.record.holding.has_vanished) {
+            let serial = std::mem::take(&mut machine.record).holding.serial;
+            machine.serial_of_former_plan = serial.or(machine.serial_of_former_plan);
+        }
+    }
+
     fn strike(&mut self) {
         let at = self.below(2) as usize;
         let kind = self.below(16);
@@ -214,6 +224,9 @@ impl World {
                 if let Some(saved) = self.saved_target.take() {
                     self.tell("the target goes back in time");
                     self.target = saved;
+                    if at == 0 {
+                        self.renew_plans();
+                    }
                 }
             }
             (9, _) if !self.machines[at].is_source => self.take_over(at),

@@ -55,8 +55,17 @@ fn seeds_are_clean() {
     }
     blkrepl_testkit::report::measured("backup_seeds", &format!("{reached:?}"));
     let advice = ["advice: choose", "advice: restore", "advice: run", "advice: plan", "advice: check"];
-    let others =
-        ["healthy", "fork", "refused restore", "grace", "removed", "lost lock", "full put off", "no room"];
+    let others = [
+        "healthy",
+        "fork",
+        "refused restore",
+        "grace",
+        "removed",
+        "lost lock",
+        "new plan",
+        "full put off",
+        "no room",
+    ];
     for what in advice.iter().chain(&others) {
         assert!(reached.contains_key(what), "no seed has reached '{what}': {reached:?}");
     }

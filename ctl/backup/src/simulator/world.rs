@@ -42,6 +42,12 @@ pub(super) struct Machine {
     pub(super) ancestry: Ancestry,
     pub(super) lineage: LineageId,
     pub(super) record: Record,
+    /// The serial that the directory had when a plan last left it.
+    pub(super) serial_of_former_plan: Option<u64>,
+    /// The serial that the directory really had at the last look.
+    seen_serial: u64,
+    /// A look has met an earlier state of the directory, and no check has accepted that.
+    pub(super) owes_check: bool,
     pub(super) plan: PlanSettings,
     pub(super) consent: Option<u64>,
     /// The rule of its timer, which fires once a day; `None` if it has no timer.
@@ -131,6 +137,9 @@ impl World {
             ancestry: Ancestry::default(),
             lineage: LineageId(0),
             record: Record::default(),
+            serial_of_former_plan: None,
+            seen_serial: 0,
+            owes_check: false,
             plan: PlanSettings {
                 every_s: Some(if seed.is_multiple_of(4) { 6 * HOUR } else { DAY }),
                 keep: "7x1d,4x1w".parse().ok(),
@@ -202,7 +211,7 @@ impl World {
             far_backups: machine.far_backups.clone(),
             is_suspended: !machine.is_source,
             may_record: self.may_record,
-            serial: None,
+            serial: machine.serial_of_former_plan,
         };
         Evidence { record, bookmarks: machine.bookmarks.clone() }
     }
@@ -227,13 +236,17 @@ impl World {
     pub(super) fn look(&mut self, at: usize, accepts: bool) {
         let evidence = [self.evidence(at)];
         let mut holding = self.survey(at).holding(&evidence[0], &evidence);
-        Survey::compare(&mut holding, &self.machines[at].record.holding, true);
+        Survey::compare(&mut holding, Some(&self.machines[at].record.holding), &evidence[0], true);
         if accepts && holding.has_vanished {
             let now = self.machines[at].clock(self.now);
             self.change(|manifest| manifest.restart_rules(now));
             holding = self.survey(at).holding(&evidence[0], &evidence);
         }
-        self.machines[at].record.holding = holding;
+        let machine = &mut self.machines[at];
+        machine.record.holding = holding;
+        let serial = self.target.manifest.serial;
+        machine.owes_check = !accepts && (machine.owes_check || serial < machine.seen_serial);
+        machine.seen_serial = serial;
     }
 
     /// A turn of a machine's plan.

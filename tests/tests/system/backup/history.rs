@@ -165,6 +165,20 @@ fn a_restore_does_not_pass_over_an_image_that_an_older_manifest_lacks() {
 }
 
 #[test]
+fn a_script_that_is_given_an_older_copy_of_its_directory_removes_nothing() {
+    with_backups("backup_older_script", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let [dir, older] = ["db", "older"].map(|name| top.join(name));
+        let must = |dir: &Path, line: &str| json(command(cluster, "n1", dir, line));
+        (0..2).try_for_each(|_| must(&dir, "backup vol0 --to DIR").map(drop))?;
+        run_ok("cp", &["-aT".as_ref(), &*dir, &older], COMMAND_LIMIT)?;
+        must(&dir, &format!("backup pin DIR {}", file_of(&listed(&dir)?[1])))?;
+        must(&older, "backup vol0 --to DIR --keep 1x366d --yes")?;
+        ensure!(listed(&older)?.len() == 3, "a lost pin has cost a backup");
+        findings(cluster, &["backup_damaged"]).map(drop)
+    });
+}
+
+#[test]
 fn a_plan_that_is_given_an_older_copy_of_its_directory_removes_nothing() {
     with_backups("backup_older_copy", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let [dir, older] = ["db", "older"].map(|name| top.join(name));

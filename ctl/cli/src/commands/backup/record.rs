@@ -281,9 +281,11 @@ impl<'a> Record<'a> {
         for (volume, own) in self.volumes.iter().zip(&evidence) {
             let mut holding = survey.holding(own, &evidence);
             if !self.accepts_loss {
-                let has_plan = self.known(volume).is_some_and(|known| known.plan.is_some());
-                let before = self.before(volume, own, directory);
-                Survey::compare(&mut holding, &before, has_plan);
+                let known = self.known(volume);
+                let has_plan = known.is_some_and(|known| known.plan.is_some());
+                let found = self.found.borrow();
+                let before = found.get(&volume.id).or(known.map(|known| &known.holding));
+                Survey::compare(&mut holding, before, own, has_plan);
             }
             self.found.borrow_mut().insert(volume.id.clone(), holding.clone());
             holding.fit_to(Level::try_from(self.status.feature_level).unwrap_or(Level::NEWEST));
@@ -300,18 +302,6 @@ impl<'a> Record<'a> {
                 return self.untold(&refusal);
             }
         }
-    }
-
-    /// What the directory held at the last look. A place without a record may have an older copy of a directory that
-    /// the cluster has seen elsewhere, or for an earlier plan.
-    fn before(&self, volume: &'a VolumeView, evidence: &Evidence, directory: &Directory) -> Holding {
-        let found = self.found.borrow();
-        let recorded = self.known(volume).map(|known| &known.holding).filter(|it| it.directory.is_some());
-        found.get(&volume.id).or(recorded).cloned().unwrap_or_else(|| Holding {
-            directory: Some(directory.manifest().id.clone()),
-            serial: evidence.record.serial,
-            ..Holding::default()
-        })
     }
 
     fn untold(&self, refusal: &Refusal) {
@@ -356,6 +346,6 @@ pub(super) fn is_check_due(directory: &Directory, interval_s: u64) -> bool {
 
 /// The mount point below which a place lies, or would lie.
 pub(super) fn mount_of(place: &str) -> Option<String> {
-    let above = Path::new(place).ancestors().find_map(|above| above.canonicalize().ok()).unwrap_or_default();
-    mounts::at(&mounts::own(), &above).map(|mount| mount.at.display().to_string())
+    let real = boot_mounts::real_path(Path::new(place));
+    mounts::at(&mounts::own(), &real).map(|mount| mount.at.display().to_string())
 }

@@ -222,8 +222,8 @@ impl TakeArgs {
         {
             job.owner = Owner::Run(String::new());
         }
-        // The next backup would hide that the directory has gone back in time.
-        if record.is_known() {
+        // The next backup would hide that the directory has gone back in time, or is an older copy of another one.
+        if record.is_known() || !directory.manifest().images.is_empty() {
             record.holdings(&directory, None);
         }
         job.has_gone_back = record.has_gone_back();
