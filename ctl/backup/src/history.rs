@@ -89,6 +89,12 @@ impl Evidence {
     }
 }
 
+impl Fork {
+    fn at(image: &Image) -> Self {
+        Self { branch: image.branch().into(), number: image.number }
+    }
+}
+
 impl Line {
     /// Whether the branch goes on from this image.
     pub fn has(&self, image: &Image) -> bool {
@@ -174,7 +180,7 @@ impl<'m> History<'m> {
     pub fn restore(&self, image: &Image, source: PointId) -> Restored {
         let head = self.head(image).unwrap_or(image);
         let heads = self.others(image).into_iter().chain([head]).map(|head| head.id).collect();
-        Restored { source, branch: head.branch().into(), number: image.number, heads }
+        Restored { source, branch: head.branch().into(), id: image.id, number: image.number, heads }
     }
 
     /// The backups that a volume on this course goes on from.
@@ -201,6 +207,7 @@ impl<'m> History<'m> {
             self.head(known).filter(|head| head.number <= known.number || mutated(Mutation::B2))
         });
         let mut closes = Vec::new();
+        let mut far_restore = None;
         let restored = self.pending_restore(evidence, continued);
         let head = if let Some(restored) = restored {
             // The volume itself may have made one more backup, between the operator's choice and the restore.
@@ -221,7 +228,15 @@ impl<'m> History<'m> {
                     && (evidence.record.far_backups.contains(&head.id)
                         || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
             };
-            former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era))
+            let carried =
+                former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era));
+            far_restore = carried.and_then(|head| self.restored_at_far_site(evidence, head));
+            if far_restore.is_some() {
+                closes.extend(carried);
+                None
+            } else {
+                carried
+            }
         } else {
             // Another machine has this era's backups, and the mirror may have overwritten what this one had before.
             continued.filter(|head| !is_of_earlier_era(head, &next))
@@ -246,6 +261,7 @@ impl<'m> History<'m> {
             (None, Some(Restored { branch, number, .. })) => {
                 Some(Fork { branch: branch.clone(), number: *number })
             }
+            (None, None) if let Some(image) = far_restore => Some(Fork::at(image)),
             (None, None) if known.is_some_and(|known| is_of_earlier_era(known, &next)) => None,
             (None, None) => self.fork(evidence, known),
         };
@@ -263,6 +279,14 @@ impl<'m> History<'m> {
             None => continued.is_none_or(|head| restored.heads.contains(&head.id)),
         };
         (is_own && !continued.is_some_and(is_later)).then_some(restored)
+    }
+
+    /// The earlier backup in the branch of `head` that the far site has restored, if no backup has followed that.
+    fn restored_at_far_site(&self, evidence: &Evidence, head: &Image) -> Option<&'m Image> {
+        let told = &evidence.record.far_backups;
+        let id = told[..told.iter().position(|id| *id == head.id)?].last()?;
+        let is_earlier = |image: &Image| image.branch() == head.branch() && image.number < head.number;
+        self.manifest.images.iter().find(|image| image.id == *id && is_earlier(image))
     }
 
     /// The newest image that the volume is known to go on from.
@@ -323,7 +347,7 @@ impl<'m> History<'m> {
             let own = self.manifest.images.iter().filter(|image| image.volume_id == evidence.record.id);
             own.take_while(|image| image.time <= time).last()
         };
-        known.or_else(before).map(|image| Fork { branch: image.branch().into(), number: image.number })
+        known.or_else(before).map(Fork::at)
     }
 
     /// The backup that a restore takes among `backups`, which have all the `volumes`: the newest one, or the newest one

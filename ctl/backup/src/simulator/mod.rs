@@ -71,11 +71,11 @@ fn seeds_are_clean() {
     }
 }
 
-/// They have found a restore that outlasted `mirror follow`, good health while all branches were closed, and a branch
-/// that went on after the mirror had overwritten its volume.
+/// They have found a restore that outlasted `mirror follow`, good health while all branches were closed, a branch
+/// that went on after the mirror had overwritten its volume, and one that went on after a restore and a switch.
 #[test]
 fn the_seeds_that_once_failed_are_clean() {
-    for seed in [9, 13, 31, 5014] {
+    for seed in [9, 13, 31, 121, 5014] {
         assert_eq!(run(seed).err(), None);
     }
 }

@@ -79,6 +79,8 @@ pub struct Restored {
     pub source: PointId,
     /// The branch of the restored backup.
     pub branch: String,
+    /// The id of the restored backup.
+    pub id: PointId,
     /// The number of the restored image.
     pub number: u64,
     /// The newest backup of each branch of the volume at that time. That of the restored branch is the last.
@@ -133,14 +135,17 @@ impl Ancestry {
         self.known(directory, lineage).map_or(&[], |known| &known.made)
     }
 
-    /// The last backups that the volume goes on from, in each of the directories that were used last.
+    /// The last backups that the volume goes on from, in each of the directories that were used last. The newest
+    /// comes first, except that a restored backup comes before the head of its branch.
     #[must_use]
     pub fn latest(&self, lineage: LineageId) -> Vec<PointId> {
         let known = self.directories.iter().rev().filter(|known| known.lineage == lineage);
         let mut latest = Vec::new();
         for known in known.take(TOLD_MAX) {
-            let restored = known.restored.as_ref().and_then(|it| it.heads.last().copied());
-            latest.extend(restored);
+            if let Some(restored) = &known.restored {
+                latest.push(restored.id);
+                latest.extend(restored.heads.last().filter(|head| **head != restored.id));
+            }
             latest.extend(known.made.iter().rev().take(TOLD_BACKUPS_MAX));
         }
         latest
@@ -160,7 +165,8 @@ mod tests {
     #[test]
     fn a_backup_ends_a_restore_and_a_forced_promotion_ends_both() {
         let mut ancestry = Ancestry::default();
-        let restored = Restored { source: PointId(2), branch: "b".into(), number: 1, heads: Vec::new() };
+        let restored =
+            Restored { source: PointId(2), branch: "b".into(), id: PointId(1), number: 1, heads: Vec::new() };
         (0..20).for_each(|id| ancestry.note("a".into(), LineageId(1), Deed::Made(PointId(id))));
         ancestry.note("a".into(), LineageId(1), Deed::Restored(restored.clone()));
         ancestry.note("b".into(), LineageId(1), Deed::Made(PointId(50)));
