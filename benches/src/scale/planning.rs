@@ -1,10 +1,12 @@
 //! What planning costs the leader of a large cluster: whether it keeps its lease, and how much of a processor it takes
-//! while nothing is to do. All nodes run on this machine, and a quarter of them have replicas.
+//! while nothing is to do. All nodes run on this machine. The first few have all replicas, so a rebalance has the most
+//! to plan. The voters come first when processors are short, as if they had machines of their own.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::usage::cpu_time;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, status};
@@ -32,18 +34,19 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
         None => USUAL,
     };
     let mut bed = Bed::start_as(&options.dir, ClusterOptions::with_data_nodes(1 << 20, nodes as u64))?;
-    create(&mut bed.cluster, volumes, nodes.div_ceil(4).max(3))?;
+    create(&mut bed.cluster, volumes, nodes.div_ceil(12).max(3))?;
     let cluster = &bed.cluster;
-    let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
 
     let (rest, idle) = if options.quick { (IDLE / 5, IDLE / 5) } else { (REST, 6 * IDLE) };
     std::thread::sleep(rest);
+    let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
     let before = cpu_time(cluster.process(&leader)?)?;
     std::thread::sleep(idle);
     let used = cpu_time(cluster.process(&leader)?)?.saturating_sub(before);
     report.number("the idle leader", 100.0 * used.div_duration_f64(idle), "% of a processor");
 
-    for line in ["rebalance --dry-run", "node empty n2", "rebalance --primaries"] {
+    // The last command leaves copies under way, which keep the other nodes from answering in time.
+    for line in ["rebalance --dry-run", "rebalance --primaries", "node empty n2"] {
         watch(cluster, &leader, line, report)?;
     }
     // A clean stop of thousands of volumes takes longer than the harness waits.
@@ -65,12 +68,19 @@ fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
     cluster.create_many_on(0..volumes, 1 << 20, pair)?;
     for node in &resting {
         cluster.restart(node)?;
+        put_last(cluster, node)?;
         wait_for("the node to catch up", LIMIT, || {
             ensure!(has_lease(&cluster.node(node)?.admin)?, "{node} has no lease");
             Ok(())
         })?;
     }
     cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)
+}
+
+/// Lets a node run only while no voter needs the processor.
+fn put_last(cluster: &Cluster, node: &str) -> Result<()> {
+    let pid = cluster.process(node)?.to_string();
+    run_ok("chrt", &["--idle", "--all-tasks", "--pid", "0", &pid], LIMIT).map(drop)
 }
 
 /// Types a command on the leader, and looks at that node until the command has ended or its time is over.
