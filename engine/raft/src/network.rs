@@ -311,6 +311,12 @@ impl Peers {
         newest.is_none_or(|newest| newest.boot <= run.boot).then_some(speaks)
     }
 
+    /// How many connections have been made to a node.
+    #[cfg(test)]
+    pub(super) fn connects(&self, node: NodeId) -> u64 {
+        lock(&self.inner.targets).get(&node).map_or(0, |target| target.connects)
+    }
+
     /// True if a node has answered within `time`.
     pub(super) fn answered_within(&self, node: NodeId, time: Duration) -> bool {
         let answered = lock(&self.inner.targets).get(&node).and_then(|target| target.answered);

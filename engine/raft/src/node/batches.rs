@@ -24,6 +24,10 @@ pub(super) type Written = Result<(LogIndex, Response), Unknown>;
 #[derive(Clone)]
 pub(super) struct Unknown(pub(super) String);
 
+/// Why this node cannot answer as leader.
+#[derive(Clone)]
+pub(super) struct NotLeading(pub(super) &'static str);
+
 pub(super) const NOT_STORED: &str = "a quorum did not store the change in time";
 const STOPPING: &str = "the node is stopping";
 
@@ -31,7 +35,7 @@ const STOPPING: &str = "the node is stopping";
 #[derive(Default)]
 pub(super) struct Batches {
     forwards: Gatherer<Command, Attempt>,
-    confirmations: Gatherer<(), Option<Leadership>>,
+    confirmations: Gatherer<(), Result<(Leadership, LogIndex), NotLeading>>,
     writes: Gatherer<Command, Written>,
 }
 
@@ -42,9 +46,7 @@ pub(super) fn start(inner: &Arc<Inner>) {
     });
     writes.start(inner, "write", |inner, commands| Box::pin(async move { inner.append_all(commands).await }));
     confirmations.start(inner, "confirm", |inner, callers| {
-        Box::pin(
-            async move { vec![inner.confirm().await.ok().map(|(leadership, _)| leadership); callers.len()] },
-        )
+        Box::pin(async move { vec![inner.confirm().await; callers.len()] })
     });
 }
 
@@ -98,8 +100,8 @@ impl Inner {
     }
 
     /// As `confirm`, with one confirmation for all who wait for one.
-    pub(super) async fn confirm_together(&self) -> Option<Leadership> {
-        self.batches.confirmations.join((), 0).await.flatten()
+    pub(super) async fn confirm_together(&self) -> Result<(Leadership, LogIndex), NotLeading> {
+        self.batches.confirmations.join((), 0).await.unwrap_or(Err(NotLeading(STOPPING)))
     }
 
     /// Writes a command to the log, together with others if it may, and waits until it is applied.

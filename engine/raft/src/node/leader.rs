@@ -20,7 +20,7 @@ use openraft::ServerState;
 use tokio::sync::{mpsc, oneshot};
 
 use super::arrival::replaced_elsewhere;
-use super::batches::{NOT_STORED, Unknown};
+use super::batches::{NOT_STORED, NotLeading, Unknown};
 use super::elections::DATABASE_STALL_TIMEOUT;
 use super::inner::{FLUSHES_OF_A_COMMAND, Inner};
 use super::leader_state::LeaderState;
@@ -42,13 +42,13 @@ const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a promotion checks whether the old primary's lease has run out.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// With more nodes, renewals share their confirmations, and so may wait for one more round. Otherwise each renewal of a
+/// burst would open a connection to each voter, and the handshakes would outlast the renewals.
+const SMALL_CLUSTER_MAX: usize = 7;
 /// Maximum number of service commands that the leader has under way at once.
 const PLACING_MAX: usize = 8;
 /// Maximum number of volumes that one run of the failover controller names in the log.
 const LOGGED_MAX: usize = 64;
-
-/// Why this node cannot answer as leader.
-pub(super) struct NotLeading(String);
 
 /// A guard for an exclusion from lease grants, held until the command that needs the exclusion is proposed. Dropping
 /// the guard, for whatever reason, lifts the exclusion: nothing was proposed, so there is no outcome to wait for.
@@ -185,14 +185,14 @@ impl Inner {
             (lead.table.leadership(), lead.table.must_apply())
         };
         let Some(leadership) = leadership else {
-            return Err(NotLeading("another node leads, or none".into()));
+            return Err(NotLeading("another node leads, or none"));
         };
         let committed = found.max(LogIndex(self.database().map_or(0, |database| database.committed())));
         if !self.ask_voters(leadership, CONFIRM_TIMEOUT).await {
-            return Err(NotLeading("no quorum answered".into()));
+            return Err(NotLeading("no quorum answered"));
         }
         if !self.wait_applied(committed, deadline).await {
-            return Err(NotLeading("the log is not applied yet".into()));
+            return Err(NotLeading("the log is not applied yet"));
         }
         Ok((leadership, committed))
     }
@@ -233,7 +233,9 @@ impl Inner {
     /// Handles a lease renewal. The leadership is confirmed after the request has arrived, as leases require [R1].
     pub(super) async fn grant(&self, renewal: Renewal, changes: Option<Changes>) -> ReplyBody {
         let Renewal { member, nonce, .. } = renewal;
-        let (leadership, read) = match self.confirm().await {
+        let is_large = self.current().nodes.len() > SMALL_CLUSTER_MAX;
+        let confirmed = if is_large { self.confirm_together().await } else { self.confirm().await };
+        let (leadership, read) = match confirmed {
             Ok(confirmed) => confirmed,
             Err(NotLeading(why)) => {
                 tracing::debug!(node = self.me.0, why, "cannot grant a lease");
@@ -288,7 +290,7 @@ impl Inner {
         let Some((volume, epoch)) = command.op.changes_primary() else {
             return self.write(command).await.1;
         };
-        let Some(leadership) = self.confirm_together().await else {
+        let Ok((leadership, _)) = self.confirm_together().await else {
             return ReplyBody::NotLeader(*self.leader.borrow());
         };
         let (held, primary) = match self.exclude_primary(leadership, volume, epoch) {
@@ -441,7 +443,7 @@ impl Inner {
         // outcome of both.
         while fate.is_none() && lock(&self.lead).table.leadership() == Some(leadership) {
             sleep(SETTLE_INTERVAL).await;
-            if self.confirm_together().await.is_some() {
+            if self.confirm_together().await.is_ok() {
                 fate = self.write(command.clone()).await.0;
                 lift(fate);
             }

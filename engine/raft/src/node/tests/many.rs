@@ -1,4 +1,5 @@
-//! Hundreds of volumes: their commands share log entries, and their state travels in pieces.
+//! Hundreds of volumes: their commands share log entries, and their state travels in pieces. Dozens of nodes: their
+//! renewals share confirmations.
 
 use super::*;
 use crate::pieces::PIECE_LEN;
@@ -118,4 +119,34 @@ async fn r1_the_leader_takes_no_batch_from_another_node() {
     for id in 1..=3 {
         g.kill(id).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_of_renewals_in_a_large_cluster_opens_no_connection_for_each() {
+    const RENEWALS: u64 = 60;
+    let g = Group::new().await;
+    for (id, addr) in (4..=8).map(NodeId).zip(free_addrs(5)) {
+        let database = init(tempfile::tempdir().unwrap().path(), id).unwrap();
+        let addrs = NodeAddrs { control: addr.to_string(), ..NodeAddrs::default() };
+        let name = format!("n{}", id.0);
+        let record =
+            NodeRecord { id, name, kind: NodeKind::Data, addrs, database, incarnation: None, os_boot: 0 };
+        g.node(1).submit(ClusterOp::AddNode(record)).await.unwrap();
+    }
+    let leader = g.leader();
+    g.wait(leader, "all nodes", |state| state.nodes.len() == 8).await;
+    let inner = g.node(leader).inner();
+    let connects = || (1..=3).map(|id| inner.peers.connects(NodeId(id))).sum::<u64>();
+    let before = connects();
+    let renew = |nonce| {
+        let inner = Arc::clone(inner);
+        let (renewal, changes) = lock(&inner.reports).renewal(inner.me, g.member(leader), nonce);
+        tokio::spawn(async move { inner.grant(renewal, changes).await })
+    };
+    let mut confirmed = 0;
+    for renewal in Vec::from_iter((0..RENEWALS).map(renew)) {
+        confirmed += u64::from(!matches!(renewal.await.unwrap(), ReplyBody::NotLeader(_)));
+    }
+    let opened = connects() - before;
+    assert!(confirmed > 0 && opened < RENEWALS / 3, "{confirmed} renewals have opened {opened} connections");
 }
