@@ -191,6 +191,11 @@ impl SnapshotStatus {
         Self { space_bytes, is_low, points }
     }
 
+    /// True if a primary has said that the newest snapshot, if any, has another name.
+    pub fn has_other_newest(&self, name: &str) -> bool {
+        self.points.as_ref().is_some_and(|points| points.newest.as_ref().is_none_or(|it| it.name != name))
+    }
+
     /// The rollback that is under way.
     pub fn rollback(&self) -> Option<&Rollback> {
         self.points.as_ref()?.rollback.as_ref()

@@ -367,7 +367,14 @@ impl Judge<'_> {
             let all =
                 || Vec::from_iter(self.status.volumes.iter().filter(is_with).map(|it| &*it.name)).join(",");
             let way_out = if fill.before.is_some() { fill.way_out(&all()) } else { fill.way_out(name) };
-            let advice = format!("if that command has ended, repeat it, or type `{way_out}`");
+            // A restore in place closes the volume before it makes its snapshot, and no other one can follow.
+            let lacks =
+                |before: &String| volume.snapshots.as_ref().is_none_or(|it| it.has_other_newest(before));
+            let advice = if fill.before.as_ref().is_some_and(lacks) {
+                "if that command has ended, repeat it. There is no snapshot of the former content to return to".into()
+            } else {
+                format!("if that command has ended, repeat it, or type `{way_out}`")
+            };
             let failure = fill.job.iter().flat_map(|job| &job.failure).map(|why| format!(", but {why}"));
             self.add(K::Unfinished, name, text + &failure.collect::<String>(), advice);
         }

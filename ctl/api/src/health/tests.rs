@@ -47,6 +47,20 @@ fn a_volume_that_a_job_fills_is_unfinished_only_when_that_job_is_stuck() {
 }
 
 #[test]
+fn a_restore_that_was_killed_is_rolled_back_only_if_it_has_made_its_snapshot() {
+    use crate::fixture::{inventory, snapshots};
+    let advises_rollback = |kinds: Option<&[_]>| {
+        let mut status = samples::with(Some(FindingKind::Unfinished));
+        let volume = status.volumes.iter_mut().find(|volume| volume.fill.is_some()).unwrap();
+        volume.fill.as_mut().unwrap().before = Some("p2".into());
+        volume.snapshots = kinds.map(|kinds| snapshots(&inventory(kinds, 0)));
+        judge(&status, None, Vec::new()).findings.iter().any(|it| it.advice.contains("snapshot rollback"))
+    };
+    let all = [blkrepl_snapshots::PointKind::Snapshot; 3];
+    assert_eq!([None, Some(&all[..1]), Some(&all[..])].map(advises_rollback), [false, false, true]);
+}
+
+#[test]
 fn an_operator_need_not_repair_a_deleted_file_whose_replica_is_being_moved() {
     let mut status = samples::with(Some(FindingKind::FileDeleted));
     for (from, remedy) in [("n1", "troubleshooting.md"), ("n2", "is moving that replica to n3")] {
