@@ -213,6 +213,10 @@ impl<'m> History<'m> {
             // The volume itself may have made one more backup, between the operator's choice and the restore.
             let is_known = |id| restored.heads.contains(id) || evidence.record.made.last() == Some(id);
             closes.extend(kin.iter().filter(|head| is_known(&head.id)));
+            if restored.id == Restored::ELSEWHERE {
+                // The directory may have lost the backup that the restore knows.
+                closes.extend(continued);
+            }
             // What the branch has got since the restore is another machine's.
             self.heads.get(&*restored.branch).copied().filter(|head| head.number <= restored.number)
         } else if let Some(former) = self.of_former_sources(evidence, &kin) {
@@ -261,7 +265,7 @@ impl<'m> History<'m> {
             (None, Some(Restored { branch, number, .. })) => {
                 Some(Fork { branch: branch.clone(), number: *number })
             }
-            (None, None) if let Some(image) = far_restore => Some(Fork::at(image)),
+            (None, None) if far_restore.is_some() => far_restore,
             (None, None) if known.is_some_and(|known| is_of_earlier_era(known, &next)) => None,
             (None, None) => self.fork(evidence, known),
         };
@@ -276,17 +280,21 @@ impl<'m> History<'m> {
         let is_later = |head: &Image| !restored.heads.contains(&head.id) && !record.made.contains(&head.id);
         let is_own = match self.heads.get(&*restored.branch) {
             Some(head) => are_kin(&evidence.image(), head),
+            None if restored.id == Restored::ELSEWHERE => true,
             None => continued.is_none_or(|head| restored.heads.contains(&head.id)),
         };
         (is_own && !continued.is_some_and(is_later)).then_some(restored)
     }
 
-    /// The earlier backup in the branch of `head` that the far site has restored, if no backup has followed that.
-    fn restored_at_far_site(&self, evidence: &Evidence, head: &Image) -> Option<&'m Image> {
+    /// Where the volume leaves the branch of `head`, if the far site has restored another backup since that head.
+    fn restored_at_far_site(&self, evidence: &Evidence, head: &Image) -> Option<Fork> {
         let told = &evidence.record.far_backups;
-        let id = told[..told.iter().position(|id| *id == head.id)?].last()?;
+        let id = *told[..told.iter().position(|id| *id == head.id)?].last()?;
+        if id == Restored::ELSEWHERE {
+            return Some(Fork { branch: String::new(), number: 0 });
+        }
         let is_earlier = |image: &Image| image.branch() == head.branch() && image.number < head.number;
-        self.manifest.images.iter().find(|image| image.id == *id && is_earlier(image))
+        self.manifest.images.iter().find(|image| image.id == id && is_earlier(image)).map(Fork::at)
     }
 
     /// The newest image that the volume is known to go on from.

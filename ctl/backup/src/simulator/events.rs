@@ -129,13 +129,25 @@ impl World {
             9 if self.may_record => {
                 if let Some(image) = self.any_backup().filter(|image| self.listing().is_whole(image)) {
                     let is_busy = self.below(3) == 0;
-                    self.restore(at, &image, is_busy);
+                    if is_busy && image.number.is_multiple_of(2) && self.knows_last_backup(at) {
+                        self.restore_elsewhere(at, &image);
+                    } else {
+                        self.restore(at, &image, is_busy);
+                    }
                 }
             }
             10 if self.may_record => self.switch(),
             _ => self.capacity = u64::MAX,
         }
         Ok(())
+    }
+
+    /// Whether the machine's cluster has its last backup on record. Otherwise it cannot tell whether that backup has
+    /// come before or after a restore from another directory.
+    fn knows_last_backup(&self, at: usize) -> bool {
+        let machine = &self.machines[at];
+        let made = machine.ancestry.made(&self.target.manifest.id, machine.lineage);
+        made.last().is_some_and(|id| id.0 == machine.content as u128)
     }
 
     /// A switch, or else the site of the lower era follows the other one.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blkrepl_api::backups::{AncestryView, Deed, MirrorTerm};
+use blkrepl_api::backups::{AncestryView, Deed, MirrorTerm, Restored};
 use blkrepl_api::plans::{PlanSettings, is_due};
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_cluster::Retention;
@@ -414,6 +414,18 @@ impl World {
         if !is_busy {
             self.change(|manifest| manifest.choose_branches(std::slice::from_ref(&image.file)));
         }
+    }
+
+    /// Restores the content of an image from another directory. This directory then has the only copy of what was
+    /// overwritten.
+    pub(super) fn restore_elsewhere(&mut self, at: usize, image: &Image) {
+        self.tell(format_args!("machine {at} restores {} from another directory", image.file));
+        let id = PointId(u128::MAX);
+        let restored = Restored { source: image.id, branch: "other".into(), id, number: 1, heads: vec![id] };
+        let machine = &mut self.machines[at];
+        machine.content = self.parents.len();
+        self.parents.push(image.id.0 as usize);
+        machine.ancestry.note("other".into(), machine.lineage, Deed::Restored(restored));
     }
 
     /// Deletes a backup by its name.

@@ -98,6 +98,17 @@ pub enum Deed {
     Restored(Restored),
 }
 
+impl Restored {
+    /// The `id` of a backup that was restored from another directory.
+    pub const ELSEWHERE: PointId = PointId(0);
+
+    /// This restore, for another directory in which the volume has last `made` that backup. The volume goes on from no
+    /// branch there.
+    fn elsewhere(&self, made: PointId) -> Self {
+        Self { source: self.source, branch: String::new(), id: Self::ELSEWHERE, number: 0, heads: vec![made] }
+    }
+}
+
 impl Ancestry {
     /// Records a deed. Repeating it changes nothing.
     pub fn note(&mut self, directory: String, lineage: LineageId, deed: Deed) {
@@ -113,6 +124,10 @@ impl Ancestry {
             }
             Deed::Restored(mut restored) => {
                 restored.heads.drain(..restored.heads.len().saturating_sub(HEADS_MAX));
+                for other in &mut self.directories {
+                    let head = other.made.last().or(other.restored.as_ref().and_then(|it| it.heads.last()));
+                    other.restored = head.map(|head| restored.elsewhere(*head));
+                }
                 known.restored = Some(restored);
             }
         }
@@ -151,7 +166,7 @@ impl Ancestry {
         latest
     }
 
-    /// The restore from this directory that no backup has followed.
+    /// The restore that no backup in this directory has followed.
     #[must_use]
     pub fn restored(&self, directory: &str, lineage: LineageId) -> Option<&Restored> {
         self.known(directory, lineage)?.restored.as_ref()

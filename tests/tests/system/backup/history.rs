@@ -165,6 +165,29 @@ fn a_restore_does_not_pass_over_an_image_that_an_older_manifest_lacks() {
 }
 
 #[test]
+fn a_restore_from_one_directory_costs_another_directory_not_its_newest_backup() {
+    with_backups("backup_two_places", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let [weekly, hourly] = ["weekly", "hourly"].map(|name| top.join(name));
+        let must = |dir: &Path, line: &str| json(command(cluster, "n1", dir, line));
+        let prune = || must(&hourly, "backup vol0 --to DIR --keep 1x366d --yes");
+        let mut model = Model::blank("vol0", MIB, 1);
+        must(&weekly, "backup vol0 --to DIR")?;
+        prune()?;
+        model.change(cluster, &[(0, MIB / 2)], &[])?;
+        prune()?;
+        let newest = listed(&hourly)?.last().map(|backup| file_of(backup).to_owned()).context("no backup")?;
+        must(&weekly, "restore --from DIR --in-place --yes")?;
+        prune()?;
+        prune()?;
+        check_file(&hourly, &newest, &model.content)?;
+        ensure!(listed(&hourly)?.iter().any(|backup| file_of(backup) == newest), "{newest} has expired");
+        must(&hourly, "restore --from DIR --as copy")?;
+        check_volume(cluster, "copy", &vec![0; MIB])?;
+        findings(cluster, &[]).map(drop)
+    });
+}
+
+#[test]
 fn a_script_that_is_given_an_older_copy_of_its_directory_removes_nothing() {
     with_backups("backup_older_script", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let [dir, older] = ["db", "older"].map(|name| top.join(name));
