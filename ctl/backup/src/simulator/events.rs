@@ -129,7 +129,8 @@ impl World {
             9 if self.may_record => {
                 if let Some(image) = self.any_backup().filter(|image| self.listing().is_whole(image)) {
                     let is_busy = self.below(3) == 0;
-                    if is_busy && image.number.is_multiple_of(2) && self.knows_last_backup(at) {
+                    let is_elsewhere = self.has_other_directory && is_busy && image.number.is_multiple_of(2);
+                    if is_elsewhere && self.knows_last_backup(at) {
                         self.restore_elsewhere(at, &image);
                     } else {
                         self.restore(at, &image, is_busy);

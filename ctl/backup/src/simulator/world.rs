@@ -91,6 +91,8 @@ pub(super) struct World {
     pub(super) capacity: u64,
     /// All releases read the third format.
     pub(super) may_record: bool,
+    /// The volume also has backups in another directory.
+    pub(super) has_other_directory: bool,
     pub(super) hanging: Option<Begun>,
     pub(super) saved_machines: Vec<Machine>,
     pub(super) saved_target: Option<Target>,
@@ -157,6 +159,7 @@ impl World {
             target: Target { manifest: Manifest::new(1), faults: Faults::default() },
             capacity: u64::MAX,
             may_record: seed.is_multiple_of(2),
+            has_other_directory: seed.is_multiple_of(3),
             hanging: None,
             saved_machines: Vec::new(),
             saved_target: None,
