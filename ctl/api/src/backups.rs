@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::mirrors::Role;
 use blkrepl_cluster::state::ancestry::MirrorPart;
-pub use blkrepl_cluster::state::ancestry::{Deed, Restored};
+pub use blkrepl_cluster::state::ancestry::{Deed, Fork, Latest, Restored};
 use blkrepl_cluster::state::backups::Target;
 pub use blkrepl_cluster::state::backups::{Holding, OpenFork, Removal, TIMES_MAX, place_of};
 pub use blkrepl_cluster::state::protection::{Former, Guard, Guards, Had};
@@ -104,7 +104,7 @@ pub struct AncestryView {
     /// The id of the mirror's other cluster, if that has told it.
     pub far_site: Option<String>,
     /// The last backups that the volume of that cluster goes on from.
-    pub far_backups: Vec<PointId>,
+    pub far: Latest,
     /// No backup is expected now: the volume is unfinished, or this site is not the source of its mirror.
     pub is_suspended: bool,
     /// Every release that may share the directory reads owners and branches.
@@ -148,7 +148,7 @@ impl AncestryView {
             predecessors: state.protection.predecessors(&volume.name).map(|id| id.to_string()).collect(),
             mirror: part.as_ref().map(|part| MirrorTerm { volume: part.volume.clone(), era: part.era }),
             takeover_era: part.as_ref().and_then(|part| part.takeover_era),
-            far_backups: part.as_ref().map(|part| part.far_backups.clone()).unwrap_or_default(),
+            far: part.as_ref().map(|part| part.far.clone()).unwrap_or_default(),
             far_site: part.and_then(|part| part.far_site),
             is_suspended: is_suspended(state, volume),
             may_record: state.level >= Level::BRANCHES && far.is_none_or(|far| far.site.is_some()),

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_api::backups::{AncestryView, MirrorTerm, Restored};
+use blkrepl_api::backups::{AncestryView, Fork, MirrorTerm, Restored};
 use blkrepl_api::snapshots::PointId;
 use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::base::bookmarks;
-use crate::manifest::{Backup, Descent, Fork, Image, Manifest};
+use crate::manifest::{Backup, Descent, Image, Manifest};
 
 /// What a volume knows of its past.
 #[derive(Clone, Debug, Default)]
@@ -89,12 +89,6 @@ impl Evidence {
     }
 }
 
-impl Fork {
-    fn at(image: &Image) -> Self {
-        Self { branch: image.branch().into(), number: image.number }
-    }
-}
-
 impl Line {
     /// Whether the branch goes on from this image.
     pub fn has(&self, image: &Image) -> bool {
@@ -110,6 +104,10 @@ impl Course<'_> {
         image.descent = Some(evidence.descent(branch, self.head.map(|head| head.id), self.fork.clone()));
         self.closes.iter().map(|head| head.file.clone()).collect()
     }
+}
+
+fn fork_at(image: &Image) -> Fork {
+    Fork { branch: image.branch().into(), number: image.number }
 }
 
 fn term(image: &Image) -> Option<&MirrorTerm> {
@@ -180,7 +178,7 @@ impl<'m> History<'m> {
     pub fn restore(&self, image: &Image, source: PointId) -> Restored {
         let head = self.head(image).unwrap_or(image);
         let heads = self.others(image).into_iter().chain([head]).map(|head| head.id).collect();
-        Restored { source, branch: head.branch().into(), id: image.id, number: image.number, heads }
+        Restored { source, image: Some(fork_at(image)), heads }
     }
 
     /// The backups that a volume on this course goes on from.
@@ -207,18 +205,18 @@ impl<'m> History<'m> {
             self.head(known).filter(|head| head.number <= known.number || mutated(Mutation::B2))
         });
         let mut closes = Vec::new();
-        let mut far_restore = None;
-        let restored = self.pending_restore(evidence, continued);
-        let head = if let Some(restored) = restored {
+        // The image of a restore that no backup has followed, at either site.
+        let mut restore = None;
+        let head = if let Some(restored) = self.pending_restore(evidence, continued) {
             // The volume itself may have made one more backup, between the operator's choice and the restore.
             let is_known = |id| restored.heads.contains(id) || evidence.record.made.last() == Some(id);
             closes.extend(kin.iter().filter(|head| is_known(&head.id)));
-            if restored.id == Restored::ELSEWHERE {
+            if restored.image.is_none() {
                 // The directory may have lost the backup that the restore knows.
                 closes.extend(continued);
             }
-            // What the branch has got since the restore is another machine's.
-            self.heads.get(&*restored.branch).copied().filter(|head| head.number <= restored.number)
+            restore = Some(&restored.image);
+            restored.image.as_ref().and_then(|image| self.head_up_to(image))
         } else if let Some(former) = self.of_former_sources(evidence, &kin) {
             // The mirror has overwritten what this site had. A takeover may have lost what the far site had.
             let takeover = evidence.record.takeover_era;
@@ -229,17 +227,19 @@ impl<'m> History<'m> {
             let has_later = |head: &Image| evidence.record.made.iter().rev().skip(1).any(|id| *id == head.id);
             let is_carried = |head: &&Image| {
                 !is_lost(head)
-                    && (evidence.record.far_backups.contains(&head.id)
+                    && (evidence.record.far.backups.contains(&head.id)
                         || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
             };
             let carried =
                 former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era));
-            far_restore = carried.and_then(|head| self.restored_at_far_site(evidence, head));
-            if far_restore.is_some() {
-                closes.extend(carried);
-                None
-            } else {
-                carried
+            let mut restores = evidence.record.far.restores.iter();
+            restore = restores.find(|(id, _)| carried.is_some_and(|head| head.id == *id)).map(|it| &it.1);
+            match restore {
+                Some(image) => {
+                    closes.extend(carried);
+                    image.as_ref().and_then(|image| self.head_up_to(image))
+                }
+                None => carried,
             }
         } else {
             // Another machine has this era's backups, and the mirror may have overwritten what this one had before.
@@ -260,12 +260,9 @@ impl<'m> History<'m> {
             is_other(other) && compete(&next, other) && closes.iter().all(|closed| closed.file != other.file)
         };
         let rivals = kin.iter().copied().filter(is_rival).collect();
-        let fork = match (head, restored) {
+        let fork = match (head, restore) {
             (Some(head), _) => head.fork().cloned(),
-            (None, Some(Restored { branch, number, .. })) => {
-                Some(Fork { branch: branch.clone(), number: *number })
-            }
-            (None, None) if far_restore.is_some() => far_restore,
+            (None, Some(image)) => image.clone(),
             (None, None) if known.is_some_and(|known| is_of_earlier_era(known, &next)) => None,
             (None, None) => self.fork(evidence, known),
         };
@@ -278,23 +275,17 @@ impl<'m> History<'m> {
         let record = &evidence.record;
         let restored = record.restored.as_ref()?;
         let is_later = |head: &Image| !restored.heads.contains(&head.id) && !record.made.contains(&head.id);
-        let is_own = match self.heads.get(&*restored.branch) {
+        let is_own = restored.image.as_ref().is_none_or(|image| match self.heads.get(&*image.branch) {
             Some(head) => are_kin(&evidence.image(), head),
-            None if restored.id == Restored::ELSEWHERE => true,
             None => continued.is_none_or(|head| restored.heads.contains(&head.id)),
-        };
+        });
         (is_own && !continued.is_some_and(is_later)).then_some(restored)
     }
 
-    /// Where the volume leaves the branch of `head`, if the far site has restored another backup since that head.
-    fn restored_at_far_site(&self, evidence: &Evidence, head: &Image) -> Option<Fork> {
-        let told = &evidence.record.far_backups;
-        let id = *told[..told.iter().position(|id| *id == head.id)?].last()?;
-        if id == Restored::ELSEWHERE {
-            return Some(Fork { branch: String::new(), number: 0 });
-        }
-        let is_earlier = |image: &Image| image.branch() == head.branch() && image.number < head.number;
-        self.manifest.images.iter().find(|image| image.id == id && is_earlier(image)).map(Fork::at)
+    /// The head of a restored image's branch, unless the branch has later backups. Those are older than the restore, or
+    /// another machine's.
+    fn head_up_to(&self, image: &Fork) -> Option<&'m Image> {
+        self.heads.get(&*image.branch).copied().filter(|head| head.number <= image.number)
     }
 
     /// The newest image that the volume is known to go on from.
@@ -355,7 +346,7 @@ impl<'m> History<'m> {
             let own = self.manifest.images.iter().filter(|image| image.volume_id == evidence.record.id);
             own.take_while(|image| image.time <= time).last()
         };
-        known.or_else(before).map(Fork::at)
+        known.or_else(before).map(fork_at)
     }
 
     /// The backup that a restore takes among `backups`, which have all the `volumes`: the newest one, or the newest one

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Result, ensure};
-use blkrepl_api::backups::MirrorTerm;
+use blkrepl_api::backups::{Fork, MirrorTerm};
 use blkrepl_api::plans::GRACE_S;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_api::time::exact_span;
@@ -135,15 +135,6 @@ pub struct Descent {
     /// Which source of a mirror that cluster was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mirror: Option<MirrorTerm>,
-}
-
-/// The last image that a branch has in common with an older one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Fork {
-    /// The older branch.
-    pub(crate) branch: String,
-    /// The [number](Image::number) of that image.
-    pub(crate) number: u64,
 }
 
 impl std::fmt::Display for Owner {

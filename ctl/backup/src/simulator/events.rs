@@ -166,7 +166,7 @@ impl World {
         other.ancestry.forget_restores();
         other.is_source = !follows;
         other.content = source.content;
-        other.far_backups = source.ancestry.latest(source.lineage);
+        other.far = source.ancestry.latest(source.lineage);
         other.era = source.era + u64::from(!follows);
         other.takeover_era = other.takeover_era.max(source.takeover_era);
         if !follows {

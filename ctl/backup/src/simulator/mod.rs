@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use blkrepl_core::mutation::{self, Mutation};
 
 use self::world::{DAY, World};
+use crate::manifest::Owner;
 
 /// The simulated time of one seed.
 const DAYS: u64 = 2 * 365;
@@ -63,6 +64,7 @@ fn seeds_are_clean() {
         "removed",
         "lost lock",
         "new plan",
+        "restore elsewhere",
         "full put off",
         "no room",
     ];
@@ -71,8 +73,24 @@ fn seeds_are_clean() {
     }
 }
 
-/// They have found a restore that outlasted `mirror follow`, good health while all branches were closed, a branch
-/// that went on after the mirror had overwritten its volume, and one that went on after a restore and a switch.
+#[test]
+fn a_restore_from_another_directory_begins_a_branch_also_if_this_one_has_gone_back() {
+    let mut world = World::new(2);
+    let back_up = |world: &mut World| {
+        assert_eq!(world.run(0, Owner::Hand, None), Ok(true));
+        world.target.manifest.images.last().unwrap().clone()
+    };
+    let [first, head] = [(); 2].map(|()| back_up(&mut world));
+    let earlier = world.target.clone();
+    back_up(&mut world);
+    world.target = earlier;
+    world.restore_elsewhere(0, &first);
+    assert_ne!(back_up(&mut world).branch(), head.branch());
+    assert!(world.chosen(None).is_ok(), "the branches are rivals");
+}
+
+/// They have found a restore that outlasted `mirror follow`, and good health while all branches were closed. They have
+/// also found branches that went on after the mirror had overwritten their volume, or after a restore and a switch.
 #[test]
 fn the_seeds_that_once_failed_are_clean() {
     for seed in [9, 13, 31, 121, 5014] {

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blkrepl_api::backups::{AncestryView, Deed, MirrorTerm, Restored};
+use blkrepl_api::backups::{AncestryView, Deed, Fork, MirrorTerm, Restored};
 use blkrepl_api::plans::{PlanSettings, is_due};
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_cluster::Retention;
-use blkrepl_cluster::state::ancestry::Ancestry;
+use blkrepl_cluster::state::ancestry::{Ancestry, Latest};
 use blkrepl_cluster::state::backups::{Failure, Target as Record};
 use blkrepl_core::types::LineageId;
 
@@ -35,7 +35,7 @@ pub(super) struct Machine {
     pub(super) era: u64,
     pub(super) takeover_era: Option<u64>,
     /// What the far site has last told of its backups.
-    pub(super) far_backups: Vec<PointId>,
+    pub(super) far: Latest,
     /// The last instant that the volume's content goes on from, as an index of [`World::parents`].
     pub(super) content: usize,
     pub(super) bookmarks: Vec<Bookmark>,
@@ -133,7 +133,7 @@ impl World {
             is_source: site == 0,
             era: 0,
             takeover_era: None,
-            far_backups: Vec::new(),
+            far: Latest::default(),
             content: 0,
             bookmarks: Vec::new(),
             ancestry: Ancestry::default(),
@@ -159,7 +159,7 @@ impl World {
             target: Target { manifest: Manifest::new(1), faults: Faults::default() },
             capacity: u64::MAX,
             may_record: seed.is_multiple_of(2),
-            has_other_directory: seed.is_multiple_of(3),
+            has_other_directory: seed.is_multiple_of(4),
             hanging: None,
             saved_machines: Vec::new(),
             saved_target: None,
@@ -211,7 +211,7 @@ impl World {
             mirror: Some(MirrorTerm { volume: "mirror".into(), era: machine.era }),
             takeover_era: machine.takeover_era,
             far_site: Some(format!("site-{}", 1 - machine.site)),
-            far_backups: machine.far_backups.clone(),
+            far: machine.far.clone(),
             is_suspended: !machine.is_source,
             may_record: self.may_record,
             serial: machine.serial_of_former_plan,
@@ -423,8 +423,9 @@ impl World {
     /// overwritten.
     pub(super) fn restore_elsewhere(&mut self, at: usize, image: &Image) {
         self.tell(format_args!("machine {at} restores {} from another directory", image.file));
-        let id = PointId(u128::MAX);
-        let restored = Restored { source: image.id, branch: "other".into(), id, number: 1, heads: vec![id] };
+        self.reach("restore elsewhere");
+        let other = Some(Fork { branch: "other".into(), number: 1 });
+        let restored = Restored { source: image.id, image: other, heads: vec![PointId(u128::MAX)] };
         let machine = &mut self.machines[at];
         machine.content = self.parents.len();
         self.parents.push(image.id.0 as usize);

@@ -27,6 +27,16 @@ pub struct Ancestry {
     pub left: Vec<Sighting>,
 }
 
+/// The end of a volume's history at one site of a mirror.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Latest {
+    /// The last backups that it knows.
+    pub backups: Vec<PointId>,
+    /// For each of these that a restore has followed, the restored image, unless that is in another directory.
+    pub restores: Vec<(PointId, Option<Fork>)>,
+}
+
 /// A volume's part in a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorPart {
@@ -39,7 +49,7 @@ pub struct MirrorPart {
     /// The id of its other cluster, if that has told it.
     pub far_site: Option<String>,
     /// The last backups that the volume there goes on from.
-    pub far_backups: Vec<PointId>,
+    pub far: Latest,
 }
 
 impl MirrorPart {
@@ -54,7 +64,7 @@ impl MirrorPart {
                 era: mirror.era,
                 takeover_era: mirror.takeover_era.max(far.and_then(|far| far.takeover_era)),
                 far_site: far.map(|far| far.cluster.to_string()),
-                far_backups: twin.map(|twin| twin.guards.backups.clone()).unwrap_or_default(),
+                far: twin.map(|twin| twin.guards.latest.clone()).unwrap_or_default(),
             };
             (id, part)
         })
@@ -77,14 +87,20 @@ struct InDirectory {
 pub struct Restored {
     /// The source of the volume's fill. The restore counts only while the volume has that fill, and it is finished.
     pub source: PointId,
-    /// The branch of the restored backup.
-    pub branch: String,
-    /// The id of the restored backup.
-    pub id: PointId,
-    /// The number of the restored image.
-    pub number: u64,
+    /// The restored image; `None` if it is in another directory.
+    pub image: Option<Fork>,
     /// The newest backup of each branch of the volume at that time. That of the restored branch is the last.
     pub heads: Vec<PointId>,
+}
+
+/// An image from which a branch goes on: the last one that it has in common with an older branch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Fork {
+    /// The older branch.
+    pub branch: String,
+    /// The number of the image.
+    pub number: u64,
 }
 
 /// What has happened between a volume and a directory.
@@ -96,17 +112,6 @@ pub enum Deed {
     Made(PointId),
     /// The volume is being restored.
     Restored(Restored),
-}
-
-impl Restored {
-    /// The `id` of a backup that was restored from another directory.
-    pub const ELSEWHERE: PointId = PointId(0);
-
-    /// This restore, for another directory in which the volume has last `made` that backup. The volume goes on from no
-    /// branch there.
-    fn elsewhere(&self, made: PointId) -> Self {
-        Self { source: self.source, branch: String::new(), id: Self::ELSEWHERE, number: 0, heads: vec![made] }
-    }
 }
 
 impl Ancestry {
@@ -126,7 +131,11 @@ impl Ancestry {
                 restored.heads.drain(..restored.heads.len().saturating_sub(HEADS_MAX));
                 for other in &mut self.directories {
                     let head = other.made.last().or(other.restored.as_ref().and_then(|it| it.heads.last()));
-                    other.restored = head.map(|head| restored.elsewhere(*head));
+                    other.restored = head.map(|head| Restored {
+                        source: restored.source,
+                        image: None,
+                        heads: vec![*head],
+                    });
                 }
                 known.restored = Some(restored);
             }
@@ -150,18 +159,19 @@ impl Ancestry {
         self.known(directory, lineage).map_or(&[], |known| &known.made)
     }
 
-    /// The last backups that the volume goes on from, in each of the directories that were used last. The newest
-    /// comes first, except that a restored backup comes before the head of its branch.
+    /// What the far site of a mirror is told of the directories that were used last.
     #[must_use]
-    pub fn latest(&self, lineage: LineageId) -> Vec<PointId> {
+    pub fn latest(&self, lineage: LineageId) -> Latest {
         let known = self.directories.iter().rev().filter(|known| known.lineage == lineage);
-        let mut latest = Vec::new();
+        let mut latest = Latest::default();
         for known in known.take(TOLD_MAX) {
-            if let Some(restored) = &known.restored {
-                latest.push(restored.id);
-                latest.extend(restored.heads.last().filter(|head| **head != restored.id));
+            if let Some(Restored { image, heads, .. }) = &known.restored
+                && let Some(head) = heads.last()
+            {
+                latest.backups.push(*head);
+                latest.restores.push((*head, image.clone()));
             }
-            latest.extend(known.made.iter().rev().take(TOLD_BACKUPS_MAX));
+            latest.backups.extend(known.made.iter().rev().take(TOLD_BACKUPS_MAX));
         }
         latest
     }
@@ -180,8 +190,7 @@ mod tests {
     #[test]
     fn a_backup_ends_a_restore_and_a_forced_promotion_ends_both() {
         let mut ancestry = Ancestry::default();
-        let restored =
-            Restored { source: PointId(2), branch: "b".into(), id: PointId(1), number: 1, heads: Vec::new() };
+        let restored = Restored { source: PointId(2), image: None, heads: Vec::new() };
         (0..20).for_each(|id| ancestry.note("a".into(), LineageId(1), Deed::Made(PointId(id))));
         ancestry.note("a".into(), LineageId(1), Deed::Restored(restored.clone()));
         ancestry.note("b".into(), LineageId(1), Deed::Made(PointId(50)));

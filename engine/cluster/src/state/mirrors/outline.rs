@@ -35,7 +35,7 @@ impl ClusterState {
                     has_backups: guards.contains_key(&Guard::Backups),
                     has_schedule: guards.contains_key(&Guard::Schedule),
                     has_grants: guards.contains_key(&Guard::Grants),
-                    backups: self.ancestry.get(&id).map(|it| it.latest(volume.lineage)).unwrap_or_default(),
+                    latest: self.ancestry.get(&id).map(|it| it.latest(volume.lineage)).unwrap_or_default(),
                 },
             })
         };

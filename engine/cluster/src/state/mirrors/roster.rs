@@ -82,7 +82,7 @@ pub struct OutlinedGuards {
     /// It has grants.
     pub has_grants: bool,
     /// The last backups that its content goes on from.
-    pub backups: Vec<blkrepl_snapshots::PointId>,
+    pub latest: crate::state::ancestry::Latest,
 }
 
 impl OutlinedGuards {
