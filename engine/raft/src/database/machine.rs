@@ -33,6 +33,9 @@ pub(crate) struct StateMachine {
     database: DatabaseHandle,
     machine: AppliedState,
     published: watch::Sender<Arc<ClusterState>>,
+    /// The snapshot that a follower has needed last. Reading it holds up the log, and dozens of followers may need it
+    /// at once.
+    sent: Option<(SnapshotMeta, Vec<u8>)>,
 }
 
 impl StateMachine {
@@ -43,7 +46,7 @@ impl StateMachine {
     ) -> io::Result<(Self, watch::Receiver<Arc<ClusterState>>)> {
         let machine = database.run(|db| db.machine()).await?;
         let (published, receiver) = watch::channel(Arc::new(machine.state.clone()));
-        Ok((Self { env, database, machine, published }, receiver))
+        Ok((Self { env, database, machine, published, sent: None }, receiver))
     }
 }
 
@@ -161,12 +164,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let stored = self
-            .database
-            .run(|db| db.snapshot())
-            .await
-            .map_err(storage_error(|e| StorageIOError::read_snapshot(None, e)))?;
-        Ok(stored.map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
+        let sent = self.sent.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
+        let read = move |db: &Db| match db.progress()? {
+            Some(progress) if sent == Some(progress.saved) => Ok(None),
+            _ => db.snapshot().map(Some),
+        };
+        let newer = self.database.run(read).await;
+        if let Some(newer) = newer.map_err(storage_error(|e| StorageIOError::read_snapshot(None, e)))? {
+            self.sent = newer;
+        }
+        Ok(self.sent.clone().map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
     }
 }
 

@@ -606,6 +606,25 @@ fn r13_a_database_that_was_rolled_back_damaged_or_mixed_up_is_refused() {
 }
 
 #[tokio::test]
+async fn a_checkpoint_is_read_once_for_all_followers() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), NodeId(1)).unwrap();
+    let (database, _) = DatabaseHandle::start(&system(), open(dir.path(), NodeId(1)).unwrap().db).unwrap();
+    let (mut machine, _) = StateMachine::load(Arc::new(system()), database.clone()).await.unwrap();
+    // No real checkpoint changes at its index, so the lease shows which one was read.
+    let mut sent_lease = async |index, seconds| {
+        let lease = std::time::Duration::from_secs(seconds);
+        let level = blkrepl_cluster::Level::NEWEST;
+        let state = ClusterState { applied: LogIndex(index), level, lease, ..ClusterState::default() };
+        let saved = AppliedState { last_applied: Some(log_id(1, index)), state, ..AppliedState::default() };
+        database.run(move |db| db.keep_snapshot(saved)).await.unwrap();
+        let sent = machine.get_current_snapshot().await.unwrap().unwrap().snapshot.into_inner();
+        blkrepl_cluster::codec::decode_state::<ClusterState>(&sent).unwrap().lease.as_secs()
+    };
+    assert_eq!([sent_lease(50, 2).await, sent_lease(50, 3).await, sent_lease(60, 4).await], [2, 2, 4]);
+}
+
+#[tokio::test]
 async fn r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), NodeId(1)).unwrap();
