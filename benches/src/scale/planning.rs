@@ -89,7 +89,7 @@ fn watch(cluster: &Cluster, leader: &str, line: &str, report: &mut Report) -> Re
     let begun = Instant::now();
     let mut without_lease = 0u32;
     let mut longest = Duration::ZERO;
-    std::thread::scope(|scope| {
+    let ended = std::thread::scope(|scope| {
         let command = scope.spawn(|| cluster.cli_within(leader, &Vec::from_iter(line.split(' ')), LIMIT));
         while !command.is_finished() && begun.elapsed() < JOB_TIME_MAX {
             let asked = Instant::now();
@@ -100,10 +100,11 @@ fn watch(cluster: &Cluster, leader: &str, line: &str, report: &mut Report) -> Re
         let is_cancelled = !command.is_finished() && cancel_job(cluster, leader)?;
         let ended = command.join().map_err(|_| anyhow!("the command's thread has panicked"))??;
         if is_cancelled { Ok(()) } else { ended.ok().map(drop) }
-    })?;
+    });
     report.number(line, begun.elapsed().as_secs_f64(), "s");
     report.number(&format!("{line}: the leader's slowest answer"), longest.as_secs_f64() * 1e3, "ms");
     report.number(&format!("{line}: the leader without its lease"), without_lease.into(), "looks");
+    ended?;
     ensure!(cluster.status_of(leader)?.more["leader"] == leader, "another node leads after `{line}`");
     Ok(())
 }
