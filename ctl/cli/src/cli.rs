@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use blkrepl_host::args::any_path;
 use blkrepl_membership::listener::activation::Passed;
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use crate::commands::serve::Daemon;
 use crate::help::{self, examples};
@@ -20,6 +20,14 @@ use crate::{commands, version};
 ]))]
 #[command(name = "blkrepl", version = version::line(), propagate_version = true)]
 struct Cli {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Args)]
+struct GlobalArgs {
     /// Admin socket of the node that gets the command, called the asked node, or the folder of a client with a role
     /// [default: $BLKREPL_ADMIN, else /run/blkrepl/admin.sock].
     #[arg(long, global = true, display_order = 900, value_name = "SOCKET", value_parser = any_path())]
@@ -27,8 +35,6 @@ struct Cli {
     /// Print JSON (stable, see docs/reference/cli.md) in place of a table.
     #[arg(long, global = true, display_order = 900)]
     json: bool,
-    #[command(subcommand)]
-    command: Command,
 }
 
 // The variants have no doc comments, which would replace the help that each command brings along.
@@ -150,7 +156,7 @@ impl Command {
 
 impl Cli {
     fn invocation(&self) -> Invocation {
-        Invocation::new(run::admin_socket(self.admin.clone()), self.json)
+        Invocation::new(run::admin_socket(self.global.admin.clone()), self.global.json)
     }
 }
 
@@ -159,12 +165,44 @@ pub fn tree() -> clap::Command {
     help::with_groups(Cli::command())
 }
 
+/// The commands that scripts, drivers and nodes call most. Each gets its flags only when it is called, because building
+/// the whole [`tree`] takes longer than most of them run.
+fn frequent_commands() -> clap::Command {
+    type Flags = fn(clap::Command) -> clap::Command;
+    let command = |name: &'static str, flags: Flags| clap::Command::new(name).defer(flags);
+    let group = |name: &'static str, commands: Flags| command(name, commands).subcommand_required(true);
+    GlobalArgs::augment_args(clap::Command::new("blkrepl")).subcommand_required(true).subcommands([
+        command("serve", commands::serve::ServeArgs::augment_args),
+        command("sentry", commands::sentry::SentryArgs::augment_args),
+        command("supervise", commands::supervise::SuperviseArgs::augment_args),
+        command("status", commands::status::StatusArgs::augment_args),
+        command("health", commands::health::HealthArgs::augment_args),
+        command("check", commands::check::CheckArgs::augment_args),
+        command("events", commands::events::EventsArgs::augment_args),
+        command("why", commands::why::WhyArgs::augment_args),
+        command("backup", commands::backup::BackupArgs::augment_args),
+        command("restore", commands::backup::restore::RestoreArgs::augment_args),
+        command("map", commands::map::MapCommand::augment_args),
+        command("unmap", commands::unmap::UnmapCommand::augment_args),
+        command("mapped", commands::mapped::MappedCommand::augment_args),
+        group("volume", commands::volume::VolumeCommand::augment_subcommands),
+        group("pool", commands::pool::PoolCommand::augment_subcommands),
+        group("snapshot", commands::snapshot::SnapshotCommand::augment_subcommands),
+        group("mirror", commands::mirror::MirrorCommand::augment_subcommands),
+        group("node", commands::node::NodeCommand::augment_subcommands),
+        group("job", commands::job::JobCommand::augment_subcommands),
+        group("service", commands::service::ServiceCommand::augment_subcommands),
+        group("guest", commands::guest::GuestCommand::augment_subcommands),
+    ])
+}
+
 /// Parses a command line, whose first word is the program.
 ///
 /// # Errors
 /// The usage is wrong, or the line asks for the help or the version.
 pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    commands::backup::of_volume_with_command_name(tree, words)
+    commands::backup::of_volume_with_command_name(frequent_commands, words)
+        .or_else(|| frequent_commands().try_get_matches_from(words).ok())
         .map_or_else(|| tree().try_get_matches_from(words), Ok)
 }
 
@@ -201,10 +239,34 @@ mod tests {
     }
 
     #[test]
+    fn a_frequent_command_means_the_same_without_the_whole_tree() {
+        let meaning = |mut found: ArgMatches| format!("{:?}", Cli::from_arg_matches_mut(&mut found).unwrap());
+        let mut whole = tree();
+        let mut frequent = frequent_commands();
+        let mut commands = Vec::from_iter(whole.get_subcommands().cloned());
+        let mut compared = 0;
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            for help::Example { line, .. } in help::examples_of(&command) {
+                // That flag is read by the clock, so it never means the same twice.
+                if !line.contains("--since")
+                    && let Ok(found) = frequent.try_get_matches_from_mut(line.split(' '))
+                {
+                    let expected = whole.try_get_matches_from_mut(line.split(' ')).expect(&line);
+                    assert_eq!(found.subcommand_name(), expected.subcommand_name(), "{line}");
+                    assert_eq!(meaning(found), meaning(expected), "{line}");
+                    compared += 1;
+                }
+            }
+        }
+        assert!(compared > 50, "only {compared} examples are of frequent commands");
+    }
+
+    #[test]
     fn global_flags_stand_before_or_after_the_command() {
         let cli = Cli::try_parse_from(["blkrepl", "--admin", "/a.sock", "status", "--json"]).unwrap();
         assert_eq!(cli.invocation().socket, PathBuf::from("/a.sock"));
-        assert!(cli.json && matches!(cli.command, Command::Status(_)));
+        assert!(cli.global.json && matches!(cli.command, Command::Status(_)));
     }
 
     #[test]
