@@ -89,8 +89,8 @@ impl Failover {
     }
 
     /// For the model, whose clock stands still: moves all stored times back by `by`.
-    #[cfg(test)]
-    pub(super) fn age(&mut self, by: Duration) {
+    #[cfg(feature = "fixture")]
+    pub fn age(&mut self, by: Duration) {
         for (_, since) in self.waiting.values_mut() {
             *since = since.before(by);
         }

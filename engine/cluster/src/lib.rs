@@ -36,8 +36,6 @@ pub mod history;
 pub mod lease;
 pub mod level;
 pub mod listing;
-#[cfg(test)]
-mod model;
 pub mod notify;
 pub mod older;
 pub mod planner;

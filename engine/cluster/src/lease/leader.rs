@@ -310,8 +310,8 @@ impl LeaseTable {
 
     /// For the model, whose clock stands still: moves all times back by `by`. An expired lease becomes equal to no
     /// lease.
-    #[cfg(test)]
-    pub(crate) fn age(&mut self, now: Nanos, by: Duration) {
+    #[cfg(feature = "fixture")]
+    pub fn age(&mut self, now: Nanos, by: Duration) {
         self.since = self.since.before(by);
         let untils = self.grants.values_mut().map(|g| &mut g.until);
         for until in untils.chain(self.frozen.values_mut()) {
@@ -320,8 +320,8 @@ impl LeaseTable {
     }
 
     /// Copies the next exclusion id from `other`, so that two tables that differ only in that id compare equal.
-    #[cfg(test)]
-    pub(crate) fn clone_next_id(&mut self, other: &Self) {
+    #[cfg(feature = "fixture")]
+    pub fn clone_next_id(&mut self, other: &Self) {
         self.next_id = other.next_id;
     }
 

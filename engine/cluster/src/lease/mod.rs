@@ -38,7 +38,7 @@ pub fn with_drift(length: Duration) -> Duration {
 }
 
 /// Moves the end of a lease back by `by`. A lease that has then expired at `now` gets the end 0.
-#[cfg(test)]
+#[cfg(feature = "fixture")]
 fn older_until(until: Nanos, now: Nanos, by: Duration) -> Nanos {
     Some(until.before(by)).filter(|until| *until > now).unwrap_or_default()
 }

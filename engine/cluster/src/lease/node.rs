@@ -95,20 +95,21 @@ impl NodeLease {
     }
 
     /// For the model: forgets the request under way, which can no longer be answered.
-    #[cfg(test)]
-    pub(crate) fn give_up(&mut self) {
+    #[cfg(feature = "fixture")]
+    pub fn give_up(&mut self) {
         self.sent = None;
     }
 
     /// For the model test: the number of grants whose log index is not applied on this node yet.
-    #[cfg(test)]
-    pub(crate) fn waiting(&self) -> usize {
+    #[cfg(feature = "fixture")]
+    #[must_use]
+    pub fn waiting(&self) -> usize {
         self.pending.len()
     }
 
     /// For the model, whose clock stands still: moves all stored times back by `by`.
-    #[cfg(test)]
-    pub(crate) fn age(&mut self, now: Nanos, by: std::time::Duration) {
+    #[cfg(feature = "fixture")]
+    pub fn age(&mut self, now: Nanos, by: std::time::Duration) {
         if let Some((_, sent)) = &mut self.sent {
             *sent = sent.before(by);
         }

@@ -13,12 +13,12 @@ use blkrepl_core::types::{
 use super::state::{
     Broken, DATA, Entry, Lead, NODES, NOW, Op, Renewal, Said, Stage, State, id, place, run, volume,
 };
-use crate::apply::apply_under;
-use crate::command::{Applied, ClusterOp, Command, Leadership, RequestId};
-use crate::failover::{NodeReport, Reports, VolumeReport};
-use crate::fixture::{Cluster, VOL};
-use crate::lease::NodeLease;
-use crate::state::ClusterState;
+use blkrepl_cluster::apply::apply_under;
+use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership, RequestId};
+use blkrepl_cluster::failover::{NodeReport, Reports, VolumeReport};
+use blkrepl_cluster::fixture::{Cluster, VOL};
+use blkrepl_cluster::lease::NodeLease;
+use blkrepl_cluster::state::ClusterState;
 
 /// One step. `n` is a node, `m` an index into `State::renewals`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
