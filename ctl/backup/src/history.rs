@@ -46,6 +46,13 @@ pub struct Course<'m> {
     pub rivals: Vec<&'m Image>,
 }
 
+/// A [`Course`] as far as the volume's own past decides it.
+struct Start<'m> {
+    head: Option<&'m Image>,
+    fork: Option<Fork>,
+    closes: Vec<&'m Image>,
+}
+
 /// The backups that a branch goes on from: for each branch, the number of the last such image.
 #[derive(Debug, Default)]
 pub struct Line(BTreeMap<String, u64>);
@@ -204,47 +211,27 @@ impl<'m> History<'m> {
         let continued = known.and_then(|known| {
             self.head(known).filter(|head| head.number <= known.number || mutated(Mutation::B2))
         });
-        let mut closes = Vec::new();
-        // The image of a restore that no backup has followed, at either site.
-        let mut restore = None;
-        let head = if let Some(restored) = self.pending_restore(evidence, continued) {
-            // The volume itself may have made one more backup, between the operator's choice and the restore.
-            let is_known = |id| restored.heads.contains(id) || evidence.record.made.last() == Some(id);
-            closes.extend(kin.iter().filter(|head| is_known(&head.id)));
-            if restored.image.is_none() {
-                // The directory may have lost the backup that the restore knows.
-                closes.extend(continued);
-            }
-            restore = Some(&restored.image);
-            restored.image.as_ref().and_then(|image| self.head_up_to(image))
-        } else if let Some(former) = self.of_former_sources(evidence, &kin) {
-            // The mirror has overwritten what this site had. A takeover may have lost what the far site had.
-            let takeover = evidence.record.takeover_era;
-            let is_lost = |head: &Image| takeover.is_some() && term(head).map(|term| term.era) < takeover;
-            closes.extend(continued.into_iter().chain(former.iter().copied().filter(|head| is_lost(head))));
-            // The mirror has not carried what a source had before it went back in time, nor what its image has added.
-            // If the directory has lost later backups, it does not show whether the mirror has overwritten this site.
-            let has_later = |head: &Image| evidence.record.made.iter().rev().skip(1).any(|id| *id == head.id);
-            let is_carried = |head: &&Image| {
-                !is_lost(head)
-                    && (evidence.record.far.backups.contains(&head.id)
-                        || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
-            };
-            let carried =
-                former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era));
-            let mut restores = evidence.record.far.restores.iter();
-            restore = restores.find(|(id, _)| carried.is_some_and(|head| head.id == *id)).map(|it| &it.1);
-            match restore {
-                Some(image) => {
-                    closes.extend(carried);
-                    image.as_ref().and_then(|image| self.head_up_to(image))
+        let Start { head, fork, mut closes } =
+            if let Some(restored) = self.pending_restore(evidence, continued) {
+                // The volume itself may have made one more backup, between the operator's choice and the restore.
+                let is_known = |id| restored.heads.contains(id) || evidence.record.made.last() == Some(id);
+                let mut closes = Vec::from_iter(kin.iter().copied().filter(|head| is_known(&head.id)));
+                if restored.image.is_none() {
+                    // The directory may have lost the backup that the restore knows.
+                    closes.extend(continued);
                 }
-                None => carried,
-            }
-        } else {
-            // Another machine has this era's backups, and the mirror may have overwritten what this one had before.
-            continued.filter(|head| !is_of_earlier_era(head, &next))
-        };
+                self.after_restore(restored.image.as_ref(), closes)
+            } else if let Some(former) = self.of_former_sources(evidence, &kin) {
+                self.after_switch(evidence, known, continued, former)
+            } else {
+                // Another machine has this era's backups, and the mirror may have overwritten what this one had before.
+                self.going_on(
+                    evidence,
+                    known,
+                    continued.filter(|head| !is_of_earlier_era(head, &next)),
+                    Vec::new(),
+                )
+            };
         let last = self.manifest.images.iter().rfind(|image| image.kept && image.volume_id == next.volume_id);
         // The volume's branch is closed if it has left this directory for a while, under another name.
         if last.is_none_or(|last| last.volume != next.volume || self.is_closed(last)) {
@@ -260,13 +247,65 @@ impl<'m> History<'m> {
             is_other(other) && compete(&next, other) && closes.iter().all(|closed| closed.file != other.file)
         };
         let rivals = kin.iter().copied().filter(is_rival).collect();
-        let fork = match (head, restore) {
-            (Some(head), _) => head.fork().cloned(),
-            (None, Some(image)) => image.clone(),
-            (None, None) if known.is_some_and(|known| is_of_earlier_era(known, &next)) => None,
-            (None, None) => self.fork(evidence, known),
-        };
         Course { head, fork, closes, rivals }
+    }
+
+    /// The start of a volume that continues `head`, or else leaves the others after the image that is `known`.
+    fn going_on(
+        &self,
+        evidence: &Evidence,
+        known: Option<&Image>,
+        head: Option<&'m Image>,
+        closes: Vec<&'m Image>,
+    ) -> Start<'m> {
+        let fork = match head {
+            Some(head) => head.fork().cloned(),
+            None if known.is_some_and(|known| is_of_earlier_era(known, &evidence.image())) => None,
+            None => self.fork(evidence, known),
+        };
+        Start { head, fork, closes }
+    }
+
+    /// The start after a restore of this image, or of one in another directory. If its branch has later backups, those
+    /// are older than the restore, or another machine's.
+    fn after_restore(&self, image: Option<&Fork>, closes: Vec<&'m Image>) -> Start<'m> {
+        let head_up_to =
+            |image: &Fork| self.heads.get(&*image.branch).filter(|head| head.number <= image.number);
+        let head = image.and_then(head_up_to).copied();
+        Start { head, fork: head.map_or(image, Image::fork).cloned(), closes }
+    }
+
+    /// The start of the first backup of an era, beside the heads of the `former` sources.
+    fn after_switch(
+        &self,
+        evidence: &Evidence,
+        known: Option<&Image>,
+        continued: Option<&'m Image>,
+        former: Vec<&'m Image>,
+    ) -> Start<'m> {
+        let AncestryView { takeover_era, made, far, .. } = &evidence.record;
+        // The mirror has overwritten what this site had. A takeover may have lost what the far site had.
+        let is_lost =
+            |head: &Image| takeover_era.is_some() && term(head).map(|term| term.era) < *takeover_era;
+        let mut closes = Vec::from_iter(continued);
+        closes.extend(former.iter().copied().filter(|head| is_lost(head)));
+        // The mirror has not carried what a source had before it went back in time, nor what its image has added. If
+        // the directory has lost later backups, it does not show whether the mirror has overwritten this site.
+        let has_later = |head: &Image| made.iter().rev().skip(1).any(|id| *id == head.id);
+        let is_carried = |head: &&Image| {
+            !is_lost(head)
+                && (far.backups.contains(&head.id)
+                    || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
+        };
+        let carried =
+            former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era));
+        match far.restores.iter().find(|(id, _)| carried.is_some_and(|head| head.id == *id)) {
+            Some((_, image)) => {
+                closes.extend(carried);
+                self.after_restore(image.as_ref(), closes)
+            }
+            None => self.going_on(evidence, known, carried, closes),
+        }
     }
 
     /// The restore of one of its own backups that a volume goes on from. It may have `continued` a branch with a backup
@@ -280,12 +319,6 @@ impl<'m> History<'m> {
             None => continued.is_none_or(|head| restored.heads.contains(&head.id)),
         });
         (is_own && !continued.is_some_and(is_later)).then_some(restored)
-    }
-
-    /// The head of a restored image's branch, unless the branch has later backups. Those are older than the restore, or
-    /// another machine's.
-    fn head_up_to(&self, image: &Fork) -> Option<&'m Image> {
-        self.heads.get(&*image.branch).copied().filter(|head| head.number <= image.number)
     }
 
     /// The newest image that the volume is known to go on from.
