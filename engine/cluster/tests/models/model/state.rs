@@ -4,13 +4,12 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use blkrepl_core::types::{LogIndex, Member, Nanos, NodeId};
-
 use blkrepl_cluster::command::Leadership;
 use blkrepl_cluster::failover::Failover;
 use blkrepl_cluster::fixture::{Cluster, VOL, member};
 use blkrepl_cluster::lease::{ExclusionId, LeaseGrant, LeaseTable, NodeLease};
 use blkrepl_cluster::state::{ClusterState, VolumeRecord};
+use blkrepl_core::types::{LogIndex, Member, Nanos, NodeId};
 
 /// Number of nodes in the model: the data nodes 0 and 1, and the witness 2. Node `n` has the node id `n + 1`.
 pub(super) const NODES: u8 = 3;

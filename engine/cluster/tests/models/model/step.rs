@@ -5,6 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_cluster::apply::apply_under;
+use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership, RequestId};
+use blkrepl_cluster::failover::{NodeReport, Reports, VolumeReport};
+use blkrepl_cluster::fixture::{Cluster, VOL};
+use blkrepl_cluster::lease::NodeLease;
+use blkrepl_cluster::state::ClusterState;
 use blkrepl_core::types::{
     Epoch, Health, Incarnation, LogIndex, Member, Proposal, ProposalId, ProposalKind, ReplicaReport,
     SuperblockTrust,
@@ -13,12 +19,6 @@ use blkrepl_core::types::{
 use super::state::{
     Broken, DATA, Entry, Lead, NODES, NOW, Op, Renewal, Said, Stage, State, id, place, run, volume,
 };
-use blkrepl_cluster::apply::apply_under;
-use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership, RequestId};
-use blkrepl_cluster::failover::{NodeReport, Reports, VolumeReport};
-use blkrepl_cluster::fixture::{Cluster, VOL};
-use blkrepl_cluster::lease::NodeLease;
-use blkrepl_cluster::state::ClusterState;
 
 /// One step. `n` is a node, `m` an index into `State::renewals`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
