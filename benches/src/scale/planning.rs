@@ -1,6 +1,7 @@
 //! What planning costs the leader of a large cluster: whether it keeps its lease, and how much of a processor it takes
 //! while nothing is to do. All nodes run on this machine. The first few have all replicas, so a rebalance has the most
-//! to plan. The voters come first when processors are short, as if they had machines of their own.
+//! to plan. When processors are short, the leader comes first and the other voters next, as if they had machines of
+//! their own.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,6 +11,8 @@ use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::usage::cpu_time;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, status};
+use rustix::io::Errno;
+use rustix::process::{Pid, setpriority_process};
 use serde_json::{Value, json};
 
 use super::ScaleOptions;
@@ -24,6 +27,8 @@ const USUAL: (usize, usize) = (5, 4096);
 const QUICK: (usize, usize) = (5, 10);
 /// A job that takes longer is cancelled. Its further moves would be planned like the first ones.
 const JOB_TIME_MAX: Duration = Duration::from_secs(30);
+/// The niceness of the voters that do not lead.
+const NICENESS: i32 = 10;
 /// The time between two looks at the leader.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -40,6 +45,7 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
     let (rest, idle) = if options.quick { (IDLE / 5, IDLE / 5) } else { (REST, 6 * IDLE) };
     std::thread::sleep(rest);
     let leader = cluster.status_of(PRIMARY)?.more["leader"].as_str().context("no leader")?.to_owned();
+    put_first(cluster, &leader)?;
     let before = cpu_time(cluster.process(&leader)?)?;
     std::thread::sleep(idle);
     let used = cpu_time(cluster.process(&leader)?)?.saturating_sub(before);
@@ -75,6 +81,20 @@ fn create(cluster: &mut Cluster, volumes: usize, holders: usize) -> Result<()> {
         })?;
     }
     cluster.wait_all_in_sync(PRIMARY, volumes, LIMIT)
+}
+
+/// Lowers the priority of all other nodes. Otherwise they keep the leader from a processor until a voter deposes it.
+fn put_first(cluster: &Cluster, leader: &str) -> Result<()> {
+    for node in cluster.nodes()?.iter().filter(|node| node.name != leader) {
+        for thread in std::fs::read_dir(format!("/proc/{}/task", cluster.process(&node.name)?))? {
+            let thread = thread?.file_name().to_string_lossy().parse().ok().and_then(Pid::from_raw);
+            match setpriority_process(Some(thread.context("no id of a thread")?), NICENESS) {
+                Ok(()) | Err(Errno::SRCH) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Lets a node run only while no voter needs the processor.
