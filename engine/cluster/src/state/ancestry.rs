@@ -94,6 +94,7 @@ pub struct Restored {
 }
 
 /// An image from which a branch goes on: the last one that it has in common with an older branch.
+// The manifest of backups has this type too, so a change alters both formats.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Fork {
