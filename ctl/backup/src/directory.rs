@@ -352,6 +352,7 @@ impl Directory {
     /// Gives a small file its content in one step.
     pub(crate) fn replace(&self, name: &str, text: &str, flushes: bool) -> Result<()> {
         let mut file = self.create(&partial(name))?;
+        self.files.give_to_owner(&file);
         let written = self.path.join(partial(name));
         let stable =
             file.write_all(text.as_bytes()).and_then(|()| if flushes { file.sync_all() } else { Ok(()) });

@@ -6,7 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -125,10 +125,19 @@ impl ManifestFiles {
         Ok(drafts)
     }
 
+    /// Gives a new file to the user who has the manifest, so that a pin or a check by root does not lock that user out.
+    pub(crate) fn give_to_owner(&self, file: &File) {
+        if let Ok(manifest) = fs::symlink_metadata(self.dir.join(FIRST)) {
+            let _only_root_may = fchown(file, Some(manifest.uid()), None);
+        }
+    }
+
     pub(crate) fn draft(&self) -> Result<Draft> {
         let path = self.dir.join(format!("{}{:08x}.partial", self.prefix, random_id()? as u32));
         let made = File::options().write(true).create_new(true).mode(0o600).open(&path);
-        made.with_context(|| format!("cannot write {}", self.dir.join(FIRST).display()))?;
+        self.give_to_owner(
+            &made.with_context(|| format!("cannot write {}", self.dir.join(FIRST).display()))?,
+        );
         Ok(Draft(path))
     }
 

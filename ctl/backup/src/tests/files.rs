@@ -128,3 +128,20 @@ fn a_pin_that_has_not_reached_its_label_does_so_with_the_next_backup() {
     lose_manifests(&rig);
     assert!(rig.listed()[0].pinned);
 }
+
+#[test]
+fn a_pin_and_a_check_by_root_leave_the_files_to_their_owner() {
+    use std::os::unix::fs::{MetadataExt, chown};
+    const NAME: &str = "backup_owner";
+    const OWNER: u32 = 65534;
+    let Some((_top, rig)) = with_backups(NAME, Format::Third) else { return };
+    let files = || fs::read_dir(&rig.path).unwrap().map(|entry| entry.unwrap().path());
+    if files().try_for_each(|file| chown(file, Some(OWNER), None)).is_err() {
+        return blkrepl_testkit::report::skipped(NAME, "only root can give files away");
+    }
+    let mut directory = Directory::for_writing(&rig.path, Format::Third, &Default::default()).unwrap();
+    directory.change(|manifest| manifest.images[0].pinned = true).unwrap();
+    directory.note_check(1).unwrap();
+    let strange = Vec::from_iter(files().filter(|file| fs::metadata(file).unwrap().uid() != OWNER));
+    assert!(strange.is_empty(), "{strange:?}");
+}
