@@ -154,6 +154,7 @@ impl RestoreArgs {
             return Err(RefusalKind::NotFound.with(format!("{dir} holds no backup")));
         }
         let listed = known.join(",");
+        let has_order = named.is_some();
         let volumes = match (named, &self.names) {
             (Some(volumes), _) => volumes,
             // Under their old names, volumes may be given in any order.
@@ -174,6 +175,14 @@ impl RestoreArgs {
             return Err(Refusal::invalid(format!(
                 "--as needs one name for each of {}; choose other volumes with --volume",
                 volumes.join(",")
+            )));
+        }
+        if !has_order && let Some(meant) = self.names.as_ref().and_then(|names| meant_order(&volumes, names))
+        {
+            return Err(Refusal::invalid(format!(
+                "--as would take the volumes in the order {}, but its names suggest another one; add --volume {}",
+                volumes.join(","),
+                meant.join(",")
             )));
         }
         Ok(volumes)
@@ -267,4 +276,33 @@ fn with_data<'m>(backups: &[Backup<'m>], newest: Backup<'m>) -> Option<Backup<'m
         console::err("the newer backups are of another volume that was empty; --at chooses those")
     };
     filled.filter(is_other).inspect(told)
+}
+
+/// Another order of the `volumes` if each of the new `names` contains the name of just one, as in `wal-2,db-2`.
+fn meant_order<'v>(volumes: &'v [String], names: &[String]) -> Option<Vec<&'v str>> {
+    let meant = |name: &String| match Vec::from_iter(
+        volumes.iter().filter(|volume| name.contains(volume.as_str())),
+    )[..]
+    {
+        [only] => Some(only.as_str()),
+        _ => None,
+    };
+    let meant: Vec<_> = names.iter().map(meant).collect::<Option<_>>()?;
+    let has_all = volumes.iter().all(|volume| meant.contains(&volume.as_str()));
+    (has_all && meant != volumes).then_some(meant)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_are_evidently_crossed_suggest_another_order() {
+        let volumes = ["wal", "db"].map(String::from);
+        let meant = |names: [&str; 2]| meant_order(&volumes, &names.map(String::from));
+        assert_eq!(meant(["db-2", "old-wal"]), Some(vec!["db", "wal"]));
+        for names in [["wal-2", "db-2"], ["one", "two"], ["db-wal", "db-2"], ["db-1", "db-2"]] {
+            assert_eq!(meant(names), None, "{names:?}");
+        }
+    }
 }
