@@ -20,6 +20,7 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
             if (plan.consent.is_some() || plan.former.is_some()) && state.level < Level::BRANCHES {
                 return Err(Refused::NeedsLevel);
             }
+            super::protection::follow_plan(state, &name, &plan);
             if let Some(old) = state.plans.by_name.remove(&name) {
                 // A repeated command must not hide a failure.
                 plan.trouble = if old.mark == plan.mark { old.trouble.clone() } else { None };

@@ -1,7 +1,8 @@
-//! Notices after a command that a volume has taken the place of a protected one, or has lost its plan with a label.
+//! Notices after a command that a volume has taken the place of a protected one, or has lost its plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::level::Level;
 use crate::service::Service;
 use crate::state::mirrors::Mirror;
 use crate::state::plans::BackupPlan;
@@ -32,10 +33,36 @@ pub(super) fn follow_volume(
             state.protection.expect(new.id, guards);
         }
     } else if let Some(old) = old.filter(|old| old.labels != new.labels && new.life.retired.is_none()) {
-        let mut guards = state.guards(old);
-        guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups));
+        let guards = backups_of(state, old);
         state.protection.expect(new.id, guards);
     }
+}
+
+/// The plan with this name is about to become `new`. The volumes that it leaves out should still get backups, unless it
+/// goes to a volume that has taken their place.
+pub(super) fn follow_plan(state: &mut ClusterState, name: &str, new: &BackupPlan) {
+    if state.level < Level::BRANCHES {
+        return;
+    }
+    let Some(old) = state.plans.by_name.get(name) else { return };
+    let covers = |plan, volume: &VolumeRecord| state.planned_place(plan, volume).is_some();
+    let is_heir = |volume: &VolumeRecord| {
+        let lost = state.protection.lost.get(&volume.id);
+        lost.is_some_and(|lost| lost.contains_key(&Guard::Backups)) && !covers(old, volume)
+    };
+    if state.planned_groups(new).into_values().flatten().any(is_heir) {
+        return;
+    }
+    let left = state.planned_groups(old).into_values().flatten().filter(|volume| !covers(new, volume));
+    for (id, guards) in Vec::from_iter(left.map(|volume| (volume.id, backups_of(state, volume)))) {
+        state.protection.expect(id, guards);
+    }
+}
+
+fn backups_of(state: &ClusterState, volume: &VolumeRecord) -> Guards {
+    let mut guards = state.guards(volume);
+    guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups));
+    guards
 }
 
 /// Follows a change of the services, which were `earlier`. Returns true if a service has other volumes now.
@@ -108,7 +135,6 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
-    use crate::level::Level;
     use crate::service::VolumeUse;
     use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
     use crate::state::plans::{PlanOp, PlanSettings};
@@ -156,6 +182,15 @@ mod tests {
             c.must(ClusterOp::Plan(PlanOp::Remove("b".into())));
             assert_eq!(lost(&c), [], "an operator has ended this plan");
         }
+    }
+
+    #[test]
+    fn a_volume_that_its_plan_leaves_out_lacks_it_unless_the_plan_goes_to_its_successor() {
+        let mut c = cluster();
+        c.must(plan("a", COPY));
+        assert_eq!(lost(&c), [(VOL, "the backup plan a to /a".into())]);
+        c.must(plan("a", VOL));
+        assert_eq!(lost(&c), []);
     }
 
     #[test]
