@@ -128,11 +128,11 @@ fn a_new_plan_does_not_take_the_empty_mount_point_of_a_former_one() {
         findings(cluster, &[])?;
         json(command(cluster, "n1", top, "backup plan vol0 --off"))?;
         drop(share);
-        for (below, flag) in [("db", ""), ("db", " --dry-run"), ("other", "")] {
+        for (below, flag) in [("db", ""), ("db", " --dry-run"), ("other", ""), ("db", " --replaced")] {
             refused(&plan(below, flag)?, &["was a mount point", "--replaced"])?;
         }
         ensure!(fs::read_dir(&point)?.next().is_none(), "something was written to the empty mount point");
-        plan("db", " --replaced")?.ok()?;
+        plan("db", " --replaced --yes")?.ok()?;
         findings(cluster, &[]).map(drop)
     });
 }

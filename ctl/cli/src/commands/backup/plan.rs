@@ -101,7 +101,7 @@ struct Change {
     /// The storage at DIR was replaced, or the cluster that backed up there: mark DIR as this plan's target.
     #[arg(long)]
     replaced: bool,
-    /// Let a changed --keep remove backups at once.
+    /// Let a changed --keep remove backups at once, and --replaced take an empty mount point.
     #[arg(long, short)]
     yes: bool,
     /// Only check the plan, and say which backups it would remove. Change nothing.

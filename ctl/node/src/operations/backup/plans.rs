@@ -65,7 +65,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
     let kept_mark = old.filter(|old| old.settings.to == to && !request.replaced).map(|old| old.mark.clone());
-    if kept_mark.is_none() && !request.replaced {
+    if kept_mark.is_none() && !(request.replaced && request.confirmed) {
         check_mounted(&state, &to).await?;
     }
     if request.dry_run {
@@ -94,7 +94,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
         left.filter(|id| !plan.volumes.contains(id)).filter_map(|id| Some(&state.volumes.get(id)?.name));
     if let left @ [_, ..] = &Vec::from_iter(left)[..] {
         text += &format!(
-            "\nno rule removes the backups that have {}; `blkrepl backup delete` does",
+            "\nTHE PLAN NO LONGER BACKS UP {0}, and no rule removes the backups that have {0}; `blkrepl backup delete` \
+             does",
             listed(left)
         );
     }
@@ -115,8 +116,8 @@ async fn check_mounted(state: &ClusterState, to: &str) -> Result<(), Refusal> {
         return Ok(());
     };
     Err(Refusal::failed(format!(
-        "{} was a mount point with backups, and is none now. Mount it, or for new storage add --replaced to `blkrepl \
-         backup plan`",
+        "{} was a mount point with backups, and is none now. Mount the storage first. To back up to the disk below \
+         it, add --replaced --yes to `blkrepl backup plan`",
         point.display()
     )))
 }
