@@ -138,6 +138,20 @@ impl<'m> Pool<'m> {
         if interval <= GRACE_S + GRACE_S / 4 { GRACE_S } else { interval.saturating_add(interval / 4) }
     }
 
+    /// The rule that waits in `recorded` as the one in force, if it has only kept more, and is now changed to `keep`.
+    /// So the way back from a longer rule has a grace like any other change.
+    fn longer_rule(&self, recorded: &Rule, keep: Option<&Retention>, now: u64) -> Option<Rule> {
+        let next = recorded.next.as_ref().filter(|next| keep != Some(&next.keep))?;
+        let formerly = self.kept(recorded.keep.as_ref(), now);
+        let kept = self.kept(Some(&next.keep), now);
+        (kept.len() > formerly.len() && kept.is_superset(&formerly)).then(|| Rule {
+            keep: Some(next.keep.clone()),
+            since: next.since,
+            next: None,
+            ..recorded.clone()
+        })
+    }
+
     /// A backup of a closed branch, or one that lacks a volume or is damaged, takes the place of no better one.
     fn kept(&self, keep: Option<&Retention>, now: u64) -> BTreeSet<PointId> {
         let Some(keep) = keep else { return self.all.iter().map(|backup| backup.id()).collect() };
@@ -169,6 +183,8 @@ impl Pruning {
         let mut kept = pool.kept(terms.keep.as_ref(), now);
         let mut pruning = Self::default();
         let recorded = listing.manifest.rules.iter().rfind(|other| other.is_for(&rule));
+        let longer = recorded.and_then(|recorded| pool.longer_rule(recorded, terms.keep.as_ref(), now));
+        let recorded = longer.as_ref().or(recorded);
         // An older format records no rule. A script that goes on after an upgrade has left only what its rule keeps.
         let is_of_older_format = terms.owner == Owner::Hand
             && pool.all.iter().all(|it| it.0[0].owner.is_none())

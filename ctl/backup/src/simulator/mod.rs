@@ -89,6 +89,24 @@ fn a_restore_from_another_directory_begins_a_branch_also_if_this_one_has_gone_ba
     assert!(world.chosen(None).is_ok(), "the branches are rivals");
 }
 
+#[test]
+fn a_rule_that_is_set_back_within_a_day_of_a_longer_one_has_a_grace() {
+    let mut world = World::new(2);
+    world.machines[0].plan.every_s = Some(world::HOUR);
+    let mut backups_after = |keep: &str, hours| {
+        world.machines[0].plan.keep = keep.parse().ok();
+        for _ in 0..hours {
+            world.now += world::HOUR;
+            assert_eq!(world.turn(0, None), Ok(()));
+        }
+        (world.listing().backups.len(), world.machines[0].record.holding.removal.is_some())
+    };
+    assert_eq!(backups_after("1x1d", 2), (2, false));
+    assert_eq!(backups_after("24x1h", 4), (6, false));
+    assert_eq!(backups_after("1x1d", 1), (7, true));
+    assert_eq!(backups_after("1x1d", 25), (2, false));
+}
+
 /// They have found a restore that outlasted `mirror follow`, and good health while all branches were closed. They have
 /// also found branches that went on after the mirror had overwritten their volume, or after a restore and a switch.
 #[test]
