@@ -93,6 +93,7 @@ impl Directory {
     /// Opens the directory without waiting for a writer, and without making one wait. It may be read-only.
     pub fn for_reading(path: &Path, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
+        ensure!(!path.is_file(), "{shown} is a file; name its directory. `restore` takes the file with --at");
         if let Ok(real) = path.canonicalize()
             && let (directory, Found::Twins | Found::Other) = Self::load(&real, interrupt)?
         {
@@ -352,7 +353,6 @@ impl Directory {
     /// Gives a small file its content in one step.
     pub(crate) fn replace(&self, name: &str, text: &str, flushes: bool) -> Result<()> {
         let mut file = self.create(&partial(name))?;
-        self.files.give_to_owner(&file);
         let written = self.path.join(partial(name));
         let stable =
             file.write_all(text.as_bytes()).and_then(|()| if flushes { file.sync_all() } else { Ok(()) });
@@ -386,9 +386,9 @@ impl Directory {
         files
     }
 
-    /// Makes an empty file that only its owner can read.
+    /// Makes an empty file that only the owner of the manifest can read.
     pub(crate) fn create(&self, name: &str) -> Result<File> {
-        create(&self.path.join(name))
+        create(&self.path.join(name)).inspect(|file| self.files.give_to_owner(file))
     }
 
     /// A file without a name: in the directory, which has room for backups, or else among the temporary files.
@@ -540,8 +540,11 @@ fn sums(image: &Image) -> String {
     format!("{}.sums", image.file)
 }
 
+/// It follows no symbolic link, through which the directory's user could have root empty any file, and give it away.
 fn create(path: &Path) -> Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path);
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true).mode(0o600);
+    let file = options.custom_flags(libc::O_NOFOLLOW).open(path);
     file.with_context(|| format!("cannot write {}", path.display()))
 }
 

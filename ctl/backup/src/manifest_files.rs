@@ -125,7 +125,7 @@ impl ManifestFiles {
         Ok(drafts)
     }
 
-    /// Gives a new file to the user who has the manifest, so that a pin or a check by root does not lock that user out.
+    /// Gives a new file to the user who has the manifest, so that a command of root does not lock that user out.
     pub(crate) fn give_to_owner(&self, file: &File) {
         if let Ok(manifest) = fs::symlink_metadata(self.dir.join(FIRST)) {
             let _only_root_may = fchown(file, Some(manifest.uid()), None);

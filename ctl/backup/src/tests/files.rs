@@ -130,18 +130,38 @@ fn a_pin_that_has_not_reached_its_label_does_so_with_the_next_backup() {
 }
 
 #[test]
-fn a_pin_and_a_check_by_root_leave_the_files_to_their_owner() {
+fn a_pin_a_check_and_a_backup_by_root_leave_the_files_to_their_owner() {
     use std::os::unix::fs::{MetadataExt, chown};
     const NAME: &str = "backup_owner";
     const OWNER: u32 = 65534;
-    let Some((_top, rig)) = with_backups(NAME, Format::Third) else { return };
-    let files = || fs::read_dir(&rig.path).unwrap().map(|entry| entry.unwrap().path());
+    let Some((_top, mut rig)) = with_backups(NAME, Format::Third) else { return };
+    let path = rig.path.clone();
+    let files = || fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
     if files().try_for_each(|file| chown(file, Some(OWNER), None)).is_err() {
         return blkrepl_testkit::report::skipped(NAME, "only root can give files away");
     }
     let mut directory = Directory::for_writing(&rig.path, Format::Third, &Default::default()).unwrap();
     directory.change(|manifest| manifest.images[0].pinned = true).unwrap();
     directory.note_check(1).unwrap();
+    drop(directory);
+    rig.back_up();
     let strange = Vec::from_iter(files().filter(|file| fs::metadata(file).unwrap().uid() != OWNER));
     assert!(strange.is_empty(), "{strange:?}");
+}
+
+#[test]
+fn a_symbolic_link_in_place_of_a_new_file_is_not_followed() {
+    let Some((top, rig)) = with_backups("backup_link", Format::Third) else { return };
+    let other = top.path().join("other");
+    fs::write(&other, "kept").unwrap();
+    std::os::unix::fs::symlink(&other, rig.path.join("last-check.partial")).unwrap();
+    assert!(rig.read().note_check(1).is_err());
+    assert_eq!(fs::read_to_string(other).unwrap(), "kept");
+}
+
+#[test]
+fn a_file_in_place_of_the_directory_is_refused_with_the_flag_for_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let error = Directory::for_reading(file.path(), &Default::default()).err().unwrap();
+    assert!(error.to_string().ends_with("with --at"), "{error}");
 }
