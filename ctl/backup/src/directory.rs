@@ -75,11 +75,12 @@ impl Directory {
         let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
         let lock = take_lock(&path, create(&path.join(LOCK))?, interrupt)?;
         let (directory, found) = Self::load(&path, interrupt)?;
+        directory.files.give_to_owner(&lock);
         let mut directory = Self { format, _lock: Some(lock), ..directory };
         if directory.is_rebuilt {
             console::err(format_args!("the manifest of {shown} was lost, and is rebuilt from the files"));
             // A person may still be able to mend it.
-            let _missing = fs::copy(path.join(FIRST), path.join(format!("{FIRST}.lost")));
+            let _missing = directory.keep_lost_manifest();
         }
         if found != Found::Twins && directory.manifest_damage().next().is_some() {
             // On a full disk, one copy has to do.
@@ -88,6 +89,13 @@ impl Directory {
                 .or_else(|error| if found == Found::Nothing { Err(error) } else { Ok(()) })?;
         }
         Ok(directory)
+    }
+
+    fn keep_lost_manifest(&self) -> Result<()> {
+        let mut lost =
+            OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW).open(self.path.join(FIRST))?;
+        io::copy(&mut lost, &mut self.create(&format!("{FIRST}.lost"))?)?;
+        Ok(())
     }
 
     /// Opens the directory without waiting for a writer, and without making one wait. It may be read-only.

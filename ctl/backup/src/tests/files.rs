@@ -140,7 +140,10 @@ fn a_pin_a_check_and_a_backup_by_root_leave_the_files_to_their_owner() {
     if files().try_for_each(|file| chown(file, Some(OWNER), None)).is_err() {
         return blkrepl_testkit::report::skipped(NAME, "only root can give files away");
     }
+    fs::remove_file(path.join("lock")).unwrap();
+    ["manifest.json", "manifest-copy.json"].iter().for_each(|name| fs::write(path.join(name), "{").unwrap());
     let mut directory = Directory::for_writing(&rig.path, Format::Third, &Default::default()).unwrap();
+    assert_eq!(fs::read(path.join("manifest.json.lost")).unwrap(), b"{");
     directory.change(|manifest| manifest.images[0].pinned = true).unwrap();
     directory.note_check(1).unwrap();
     drop(directory);
@@ -156,6 +159,11 @@ fn a_symbolic_link_in_place_of_a_new_file_is_not_followed() {
     fs::write(&other, "kept").unwrap();
     std::os::unix::fs::symlink(&other, rig.path.join("last-check.partial")).unwrap();
     assert!(rig.read().note_check(1).is_err());
+    std::os::unix::fs::symlink(&other, rig.path.join("manifest.json.lost")).unwrap();
+    ["manifest.json", "manifest-copy.json"]
+        .iter()
+        .for_each(|name| fs::write(rig.path.join(name), "{").unwrap());
+    Directory::for_writing(&rig.path, Format::Third, &Default::default()).unwrap();
     assert_eq!(fs::read_to_string(other).unwrap(), "kept");
 }
 
