@@ -80,7 +80,7 @@ mod tests {
         };
         c.must(ClusterOp::SetFill { volume: VOL, unfinished: None, fill: Some(fill) });
         assert!(c.vol().outlived("n1", tenure).is_some());
-        assert!(c.refused(set(None, 2, false)).ends_with("`blkrepl snapshot rollback vol0@old`"));
+        assert!(c.refused(set(None, 2, false)).ends_with("`blkrepl health`"));
     }
 
     #[test]

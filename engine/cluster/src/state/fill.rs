@@ -69,7 +69,8 @@ impl Fill {
         let unfinished = || Refused::Unfinished {
             volume: volume.into(),
             what: self.what.clone(),
-            way_out: self.way_out(volume),
+            // Only health knows whether a restore has made its snapshot, and which volumes go back together.
+            way_out: if self.before.is_some() { "blkrepl health".into() } else { self.way_out(volume) },
         };
         self.is_finished.then_some(()).ok_or_else(unfinished)
     }

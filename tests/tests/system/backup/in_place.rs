@@ -94,7 +94,7 @@ fn a_damaged_backup_changes_nothing_and_a_killed_restore_is_repeated_or_given_up
             })
         };
         let left = kill()?;
-        refused(&cluster.cli("n1", &["snapshot", "create", "vol0@half"])?, &["not finished", "rollback"])?;
+        refused(&cluster.cli("n1", &["snapshot", "create", "vol0@half"])?, &["not finished", "health"])?;
         follow(cluster, text(&left[0]["advice"]))?;
         check("")?;
         kill()?;
