@@ -95,6 +95,12 @@ pub struct AncestryView {
     pub made: Vec<PointId>,
     /// The finished restore that no backup has followed.
     pub restored: Option<Restored>,
+    /// The name of the snapshot before the volume's last finished restore in place. Each later backup records it.
+    #[serde(default)]
+    pub last_restore: Option<String>,
+    /// It was restored since this site has last become the source of its mirror.
+    #[serde(default)]
+    pub has_restored_as_source: bool,
     /// The ids of the volumes of this cluster that have had its name, and backups.
     pub predecessors: Vec<String>,
     /// Its part in its mirror, or else in the last one that it had.
@@ -128,9 +134,8 @@ impl AncestryView {
     /// What the cluster state says of a volume and the directory with this id.
     pub fn of(state: &ClusterState, volume: &VolumeRecord, directory: &str) -> Self {
         let ancestry = state.ancestry.get(&volume.id);
-        let is_filled = |restored: &&Restored| {
-            volume.fill.as_ref().is_some_and(|fill| fill.is_finished && fill.source == restored.source)
-        };
+        let fill = volume.fill.as_ref().filter(|fill| fill.is_finished);
+        let is_filled = |restored: &&Restored| fill.is_some_and(|fill| fill.source == restored.source);
         let mirror = state.mirror_of(volume.id).map(|(_, mirror)| mirror);
         let part = mirror.and_then(|mirror| MirrorPart::all(mirror).find(|(id, _)| *id == volume.id));
         let part = part.map(|(_, part)| part).or_else(|| ancestry?.former_part.clone());
@@ -145,6 +150,8 @@ impl AncestryView {
                 .and_then(|it| it.restored(directory, volume.lineage))
                 .filter(is_filled)
                 .cloned(),
+            last_restore: fill.and_then(|fill| fill.before.clone()),
+            has_restored_as_source: ancestry.is_some_and(|it| it.has_restored_as_source),
             predecessors: state.protection.predecessors(&volume.name).map(|id| id.to_string()).collect(),
             mirror: part.as_ref().map(|part| MirrorTerm { volume: part.volume.clone(), era: part.era }),
             takeover_era: part.as_ref().and_then(|part| part.takeover_era),

@@ -84,6 +84,14 @@ impl Evidence {
         self.record.may_record && image.volume_id == self.record.id && era < own.era
     }
 
+    /// Whether the volume was restored in place after it, or the former source, had made this image. Its bookmarks
+    /// outlast a restore, so they do not tell.
+    fn was_restored_since(&self, image: &Image) -> bool {
+        let AncestryView { id, last_restore, has_restored_as_source, .. } = &self.record;
+        last_restore.is_some()
+            && if image.volume_id == *id { image.restore != *last_restore } else { *has_restored_as_source }
+    }
+
     /// The image that the volume would get, as far as that decides on its kin.
     fn image(&self) -> Image {
         let descent = Some(self.descent(String::new(), None, None));
@@ -139,7 +147,7 @@ impl Image {
 }
 
 /// Whether two heads are of one volume. An earlier release has not recorded how volumes with other ids are related.
-fn compete(one: &Image, other: &Image) -> bool {
+pub(crate) fn compete(one: &Image, other: &Image) -> bool {
     are_kin(one, other)
         && (one.volume_id == other.volume_id || one.descent.is_some() && other.descent.is_some())
 }
@@ -256,9 +264,14 @@ impl<'m> History<'m> {
         evidence: &Evidence,
         known: Option<&Image>,
         head: Option<&'m Image>,
-        closes: Vec<&'m Image>,
+        mut closes: Vec<&'m Image>,
     ) -> Start<'m> {
         let fork = match head {
+            // The directory has lost the backups since that restore, or the cluster has no record for the directory.
+            Some(head) if evidence.was_restored_since(head) => {
+                closes.push(head);
+                return self.after_restore(None, closes);
+            }
             Some(head) => head.fork().cloned(),
             None if known.is_some_and(|known| is_of_earlier_era(known, &evidence.image())) => None,
             None => self.fork(evidence, known),
@@ -289,14 +302,12 @@ impl<'m> History<'m> {
             |head: &Image| takeover_era.is_some() && term(head).map(|term| term.era) < *takeover_era;
         let mut closes = Vec::from_iter(continued);
         closes.extend(former.iter().copied().filter(|head| is_lost(head)));
-        // The mirror has not carried what a source had before it went back in time, nor what its image has added. If
-        // the directory has lost later backups, it does not show whether the mirror has overwritten this site.
-        let has_later = |head: &Image| made.iter().rev().skip(1).any(|id| *id == head.id);
-        let is_carried = |head: &&Image| {
-            !is_lost(head)
-                && (far.backups.contains(&head.id)
-                    || continued.is_some_and(|own| own.id == head.id) && !has_later(head))
-        };
+        // The mirror has not carried what a source had before it went back in time, nor what its image has added. This
+        // site's head counts only as the last one on record: `mirror follow` clears the record, and later backups that
+        // the directory has lost may have followed an overwrite.
+        let is_own =
+            |head: &Image| continued.is_some_and(|own| own.id == head.id) && made.last() == Some(&head.id);
+        let is_carried = |head: &&Image| !is_lost(head) && (far.backups.contains(&head.id) || is_own(head));
         let carried =
             former.into_iter().filter(is_carried).max_by_key(|head| term(head).map(|term| term.era));
         match far.restores.iter().find(|(id, _)| carried.is_some_and(|head| head.id == *id)) {
@@ -313,7 +324,11 @@ impl<'m> History<'m> {
     fn pending_restore<'e>(&self, evidence: &'e Evidence, continued: Option<&Image>) -> Option<&'e Restored> {
         let record = &evidence.record;
         let restored = record.restored.as_ref()?;
-        let is_later = |head: &Image| !restored.heads.contains(&head.id) && !record.made.contains(&head.id);
+        let is_later = |head: &Image| {
+            !restored.heads.contains(&head.id)
+                && !record.made.contains(&head.id)
+                && !evidence.was_restored_since(head)
+        };
         let is_own = restored.image.as_ref().is_none_or(|image| match self.heads.get(&*image.branch) {
             Some(head) => are_kin(&evidence.image(), head),
             None => continued.is_none_or(|head| restored.heads.contains(&head.id)),

@@ -7,7 +7,7 @@ use blkrepl_api::backups::{Holding, OpenFork, Removal, TIMES_MAX};
 use blkrepl_api::protection::is_in_future;
 
 use crate::base::full_bytes;
-use crate::history::{Evidence, History, Line};
+use crate::history::{Evidence, History, Line, compete};
 use crate::keeping::Terms;
 use crate::labels::SERIAL_LEAP;
 use crate::listing::{Listing, Surroundings};
@@ -112,7 +112,8 @@ impl<'m> Survey<'m> {
         let other =
             course.rivals.last().copied().or_else(|| contested?.into_iter().rfind(|it| !it.is_closed));
         let fork = |other: &Image| OpenFork {
-            own: course.head.map(|it| it.file.clone()),
+            // The choice of an earlier release's backup closes no branch of the far site.
+            own: course.head.filter(|own| compete(own, other)).map(|it| it.file.clone()),
             other: other.file.clone(),
             whole: self.newest_whole(other.branch()).map(|it| it.file.clone()),
             is_foreign: !evidence.is_of(other)

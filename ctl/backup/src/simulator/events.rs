@@ -130,7 +130,7 @@ impl World {
                 if let Some(image) = self.any_backup().filter(|image| self.listing().is_whole(image)) {
                     let is_busy = self.below(3) == 0;
                     let is_elsewhere = self.has_other_directory && is_busy && image.number.is_multiple_of(2);
-                    if is_elsewhere && self.knows_last_backup(at) {
+                    if is_elsewhere {
                         self.restore_elsewhere(at, &image);
                     } else {
                         self.restore(at, &image, is_busy);
@@ -143,16 +143,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the machine's cluster has its last backup on record. Otherwise it cannot tell whether that backup has
-    /// come before or after a restore from another directory.
-    fn knows_last_backup(&self, at: usize) -> bool {
-        let machine = &self.machines[at];
-        let made = machine.ancestry.made(&self.target.manifest.id, machine.lineage);
-        made.last().is_some_and(|id| id.0 == machine.content as u128)
-    }
-
     /// A switch, or else the site of the lower era follows the other one.
-    fn switch(&mut self) {
+    pub(super) fn switch(&mut self) {
         let from = usize::from(
             (self.machines[1].is_source, self.machines[1].era)
                 > (self.machines[0].is_source, self.machines[0].era),
@@ -163,7 +155,11 @@ impl World {
         if other.era > source.era || !source.is_source {
             return;
         }
-        other.ancestry.forget_restores();
+        if follows {
+            other.ancestry.forget_deeds();
+        } else {
+            other.ancestry.forget_restores();
+        }
         other.is_source = !follows;
         other.content = source.content;
         other.far = source.ancestry.latest(source.lineage);

@@ -40,6 +40,8 @@ pub(super) struct Machine {
     pub(super) content: usize,
     pub(super) bookmarks: Vec<Bookmark>,
     pub(super) ancestry: Ancestry,
+    /// What tells the volume's last restore from others.
+    last_restore: Option<String>,
     pub(super) lineage: LineageId,
     pub(super) record: Record,
     /// The serial that the directory had when a plan last left it.
@@ -137,6 +139,7 @@ impl World {
             content: 0,
             bookmarks: Vec::new(),
             ancestry: Ancestry::default(),
+            last_restore: None,
             lineage: LineageId(0),
             record: Record::default(),
             serial_of_former_plan: None,
@@ -207,6 +210,8 @@ impl World {
             site: format!("site-{}", machine.site),
             made: machine.ancestry.made(directory, machine.lineage).to_vec(),
             restored: machine.ancestry.restored(directory, machine.lineage).cloned(),
+            last_restore: machine.last_restore.clone(),
+            has_restored_as_source: machine.ancestry.has_restored_as_source,
             predecessors: Vec::new(),
             mirror: Some(MirrorTerm { volume: "mirror".into(), era: machine.era }),
             takeover_era: machine.takeover_era,
@@ -312,6 +317,7 @@ impl World {
         let mut image = Image::new(VOLUME, &machine.volume_id(), id, time, 0);
         image.file = format!("{VOLUME}@{}-{}.qcow2", dated_name(time), id.0);
         image.every_s = every_s;
+        image.restore.clone_from(&machine.last_restore);
         image.owner = Some(owner.clone());
         let course = History::of(manifest).course(&evidence);
         let closes = course.stamp(&evidence, &mut image);
@@ -412,6 +418,7 @@ impl World {
         let machine = &mut self.machines[at];
         self.overwritten
             .insert(self.parents.len(), std::mem::replace(&mut machine.content, self.parents.len()));
+        machine.last_restore = Some(machine.content.to_string());
         self.parents.push(image.id.0 as usize);
         machine.ancestry.note(self.target.manifest.id.clone(), machine.lineage, Deed::Restored(restored));
         if !is_busy {
@@ -428,6 +435,7 @@ impl World {
         let restored = Restored { source: image.id, image: other, heads: vec![PointId(u128::MAX)] };
         let machine = &mut self.machines[at];
         machine.content = self.parents.len();
+        machine.last_restore = Some(machine.content.to_string());
         self.parents.push(image.id.0 as usize);
         machine.ancestry.note("other".into(), machine.lineage, Deed::Restored(restored));
     }

@@ -108,10 +108,10 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     if let Some(next) = promoted {
         super::protection::follow_promotion(state, next);
     }
-    if promoted.is_some() || matches!(change, Change::Follow { .. }) {
-        for id in old.owned() {
-            state.ancestry.get_mut(&id).into_iter().for_each(Ancestry::forget_restores);
-        }
+    let follows = matches!(change, Change::Follow { .. });
+    if promoted.is_some() || follows {
+        let forget = if follows { Ancestry::forget_deeds } else { Ancestry::forget_restores };
+        old.owned().for_each(|id| state.ancestry.get_mut(&id).into_iter().for_each(forget));
     }
     if change == Change::Delete && old.role != Role::Source && state.level >= Level::BRANCHES {
         super::protection::follow_promotion(state, &old);

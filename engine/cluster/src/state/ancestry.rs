@@ -20,6 +20,10 @@ const TOLD_BACKUPS_MAX: usize = 3;
 pub struct Ancestry {
     /// The one that was used last comes last.
     directories: Vec<InDirectory>,
+    /// It was restored since this site has last become the source of its mirror, so it does not simply go on from
+    /// the backups of the far site.
+    #[serde(default)]
+    pub has_restored_as_source: bool,
     /// Its part in the last mirror that it has left. Its content may still be what the far site has backed up.
     pub former_part: Option<MirrorPart>,
     /// The targets that its plans have left, as they were last seen. The one that was left last comes last.
@@ -123,6 +127,10 @@ impl Ancestry {
         let mut known = known.unwrap_or(InDirectory { directory, lineage, made: Vec::new(), restored: None });
         match deed {
             Deed::Made(id) => {
+                // A directory that loses this backup must not take the far site's next one for an heir of the others.
+                if known.restored.as_ref().is_some_and(|restored| restored.image.is_none()) {
+                    known.made.clear();
+                }
                 known.made.retain(|other| *other != id);
                 known.made.push(id);
                 known.made.drain(..known.made.len().saturating_sub(TIMES_MAX));
@@ -139,15 +147,23 @@ impl Ancestry {
                     });
                 }
                 known.restored = Some(restored);
+                self.has_restored_as_source = true;
             }
         }
         self.directories.push(known);
         self.directories.drain(..self.directories.len().saturating_sub(TARGETS_MAX));
     }
 
-    /// The far site of its mirror overwrites the volume, or has done so. That gives up what this site has restored.
+    /// The site becomes the source of the volume's mirror. The far site may have overwritten what it has restored.
     pub fn forget_restores(&mut self) {
         self.directories.iter_mut().for_each(|known| known.restored = None);
+        self.has_restored_as_source = false;
+    }
+
+    /// The site gives its content up for that of the far site, so the volume goes on from none of its own backups.
+    pub fn forget_deeds(&mut self) {
+        self.directories.clear();
+        self.has_restored_as_source = false;
     }
 
     fn known(&self, directory: &str, lineage: LineageId) -> Option<&InDirectory> {
@@ -200,5 +216,6 @@ mod tests {
         assert!(ancestry.made("a", LineageId(2)).is_empty());
         ancestry.note("a".into(), LineageId(1), Deed::Made(PointId(20)));
         assert_eq!(ancestry.restored("a", LineageId(1)), None);
+        assert_eq!(ancestry.made("a", LineageId(1)), [PointId(20)]);
     }
 }
