@@ -21,6 +21,12 @@ pub struct Groups<'a> {
     by_loss: BTreeMap<&'a str, Vec<&'a str>>,
 }
 
+/// The backups that a volume has lost, in words.
+fn lost_backups(volume: &VolumeView) -> Option<&str> {
+    let lost = &volume.lost_protection;
+    Some(&lost.get(&Guard::Backups).or(lost.get(&Guard::MoreBackups))?.words)
+}
+
 impl<'a> Groups<'a> {
     /// Reads a status once.
     pub fn of(status: &'a StatusView) -> Self {
@@ -38,8 +44,8 @@ impl<'a> Groups<'a> {
                 }
                 groups.by_place.entry(&target.place).or_default().push((volume, target));
             }
-            if let Some(lost) = volume.lost_protection.get(&Guard::Backups) {
-                groups.by_loss.entry(&lost.words).or_default().push(&volume.name);
+            if let Some(lost) = lost_backups(volume) {
+                groups.by_loss.entry(lost).or_default().push(&volume.name);
             }
         }
         groups
@@ -87,8 +93,7 @@ impl<'a> Groups<'a> {
 
     /// The volumes that have lost the same backups as this one, including it.
     pub(crate) fn lost_with(&self, volume: &VolumeView) -> &[&'a str] {
-        let lost = volume.lost_protection.get(&Guard::Backups);
-        lost.and_then(|lost| self.by_loss.get(lost.words.as_str())).map_or(&[], Vec::as_slice)
+        lost_backups(volume).and_then(|lost| self.by_loss.get(lost)).map_or(&[], Vec::as_slice)
     }
 
     /// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.

@@ -52,6 +52,12 @@ pub fn check(dir: &Path, plan: &str, mark: &str) -> io::Result<()> {
     Err(io::Error::other(format!("{} {why} type `blkrepl backup plan {plan} --replaced`", dir.display())))
 }
 
+/// Whether `dir` is the target of a plan, in any cluster.
+#[must_use]
+pub fn is_marked(dir: &Path) -> bool {
+    read(dir).is_ok_and(|mark| mark.is_some())
+}
+
 /// The mark of `dir`, if it is that of another cluster than `cluster`.
 #[must_use]
 pub fn foreign_mark(dir: &Path, cluster: u128) -> Option<String> {

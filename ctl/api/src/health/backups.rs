@@ -110,6 +110,8 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let (same_plan, taken_from) = plan_again(groups, volume, group);
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
         (Guard::Backups | Guard::Group, _) => same_plan.clone(),
+        // The second plan needs another name, which is known only when the first one is back.
+        (Guard::MoreBackups, _) if lost.contains_key(&Guard::Backups) => same_plan.clone(),
         (Guard::MoreBackups, _) => groups.plan_command(name, group),
         (Guard::Schedule, Some(Former::Schedule { keep, with })) => {
             let mut names = BTreeSet::from_iter(with.iter().filter(|it| groups.has(it)).map(String::as_str));

@@ -115,8 +115,8 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     }
     if change == Change::Delete && old.role != Role::Source && state.level >= Level::BRANCHES {
         super::protection::follow_promotion(state, &old);
-        super::protection::leave_shared_targets(state, &old);
     }
+    super::protection::leave_shared_targets(state, &old, &left);
     match next {
         Some(next) => state.mirrors.insert(name, next),
         None => state.mirrors.remove(&name),

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_core::types::VolumeId;
+
 use crate::level::Level;
 use crate::service::Service;
+use crate::state::labels::Labels;
 use crate::state::mirrors::Mirror;
-use crate::state::plans::BackupPlan;
-use crate::state::protection::{Guard, Guards, Place};
+use crate::state::plans::{BackupPlan, PlanSettings};
+use crate::state::protection::{Former, Guard, Guards, Had, Place};
 use crate::state::{ClusterState, VolumeRecord};
 
 /// Follows the change of one volume. The plans and schedules of a deleted volume must still be there.
@@ -83,6 +86,13 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
         let mut guards = state.protection.fill(&place);
         let left = old.difference(&new).filter_map(|name| state.volume_by_name(name));
         guards.extend(left.flat_map(|volume| state.bequest(volume)));
+        // The service's new volumes stand in for those that it has left, also as the partners in a schedule.
+        if let Some(Had { former: Some(Former::Schedule { with, .. }), .. }) =
+            guards.get_mut(&Guard::Schedule)
+            && with.extract_if(.., |name| old.contains(name) && !new.contains(name)).count() > 0
+        {
+            with.extend(new.difference(&old).cloned());
+        }
         let added = new.difference(&old).filter_map(|name| Some(state.volume_by_name(name)?.id));
         for id in Vec::from_iter(added) {
             state.protection.expect(id, guards.clone());
@@ -97,32 +107,43 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
 /// This site has become the source of a mirror, or has ended it as the standby,
 /// so its volumes should have what those of the far site had.
 pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
+    let Some(outline) = &mirror.roster.far else { return };
+    let told = |key| outline.volumes.iter().find(|volume| volume.key == key).map(|volume| &volume.guards);
+    let had = |words: &str, former| Had { words: format!("{words} at the far site"), former };
     for (key, id) in mirror.keyed() {
-        let mut far = mirror.roster.far.iter().flat_map(|far| &far.volumes);
-        let Some(far) = far.find(|volume| volume.key == key) else { continue };
+        let Some(far) = told(key) else { continue };
+        let plan = far.plan.clone().map(|(every_s, keep)| {
+            Former::of_plan("", &Labels::new(), &PlanSettings { every_s, keep, ..PlanSettings::default() })
+        });
+        let schedule = far.schedule.as_ref().map(|(keep, _)| {
+            let is_with = |other| other != key && told(other).is_some_and(|its| its.schedule == far.schedule);
+            let with = mirror.keyed().into_iter().filter(|(other, _)| is_with(*other));
+            let with = with.filter_map(|(_, id)| Some(state.volumes.get(&id)?.name.clone())).collect();
+            had("a snapshot schedule", Some(Former::Schedule { keep: keep.to_string(), with }))
+        });
         let all = [
-            (far.guards.has_backups, Guard::Backups, "regular backups at the far site"),
-            (far.guards.has_schedule, Guard::Schedule, "a snapshot schedule at the far site"),
-            (far.guards.has_grants, Guard::Grants, "grants at the far site"),
+            (Guard::Backups, far.has_backups.then(|| had("regular backups", plan))),
+            (Guard::MoreBackups, far.has_more_backups.then(|| had("backups by several plans", None))),
+            (Guard::Schedule, schedule),
+            (Guard::Grants, far.has_grants.then(|| had("grants", None))),
         ];
-        let had = all
-            .into_iter()
-            .filter(|(had, ..)| *had)
-            .map(|(_, guard, words)| (guard, String::from(words).into()));
-        state.protection.expect(id, Guards::from_iter(had));
+        state.protection.expect(id, all.into_iter().filter_map(|(guard, had)| Some((guard, had?))).collect());
     }
 }
 
-/// A standby has ended its mirror. A plan that has shared its target with the far site stays out of that target, until
-/// an operator says that this site replaces the other.
-pub(super) fn leave_shared_targets(state: &mut ClusterState, mirror: &Mirror) {
+/// These volumes have `left` a standby's mirror, or the mirror has ended. A plan that has shared its target with the
+/// far site, and has no mirrored volume now, stays out of that target until an operator says that this site replaces
+/// the other.
+pub(super) fn leave_shared_targets(state: &mut ClusterState, mirror: &Mirror, left: &[VolumeId]) {
     let Some(far) = mirror.roster.far.as_ref().and_then(|far| far.site.as_ref()) else { return };
-    let covers = |plan: &BackupPlan| {
-        let mut volumes = mirror.owned().filter_map(|id| state.volumes.get(&id));
-        volumes.any(|volume| state.planned_place(plan, volume).is_some())
+    let has_left = |plan: &BackupPlan| {
+        let is_covered = |id: &VolumeId| {
+            state.volumes.get(id).is_some_and(|volume| state.planned_place(plan, volume).is_some())
+        };
+        left.iter().any(is_covered) && mirror.owned().filter(is_covered).all(|id| left.contains(&id))
     };
     let shared =
-        state.plans.by_name.iter().filter(|(_, plan)| far.marks.contains(&plan.mark) && covers(plan));
+        state.plans.by_name.iter().filter(|(_, plan)| far.marks.contains(&plan.mark) && has_left(plan));
     for name in Vec::from_iter(shared.map(|(name, _)| name.clone())) {
         state.plans.by_name.entry(name).and_modify(|plan| plan.mark.clear());
     }
@@ -130,14 +151,12 @@ pub(super) fn leave_shared_targets(state: &mut ClusterState, mirror: &Mirror) {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_core::types::VolumeId;
-
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
     use crate::service::VolumeUse;
     use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
-    use crate::state::plans::{PlanOp, PlanSettings};
+    use crate::state::plans::PlanOp;
 
     const COPY: VolumeId = VolumeId(8);
 

@@ -55,7 +55,7 @@ pub struct Had {
 pub enum Former {
     /// Those of a backup plan.
     Plan {
-        /// Its name.
+        /// Its name; empty if it is the far site's.
         name: String,
         /// The labels of the volumes that it covers; none if it names its volumes.
         labels: Labels,

@@ -150,3 +150,19 @@ fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
         Ok(())
     });
 }
+
+#[test]
+fn a_new_plan_stays_out_of_a_strangers_directory_and_tells_what_no_rule_removes() {
+    with_backups("backup_inside", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let ask = |line: &str| finish(command(cluster, "n1", &top.join("db"), line));
+        let create = "volume create db --size 1MiB --replicas n1";
+        for line in [create, "backup db --to DIR", "volume delete db --yes", create] {
+            ask(line)?.ok()?;
+        }
+        fs::write(top.join(".blkrepl-target"), "0".repeat(32))?;
+        refused(&ask("backup plan db --to DIR")?, &["part of another cluster's target", "--replaced"])?;
+        let told = ask("backup plan db --to DIR --replaced")?.ok()?.stdout;
+        ensure!(told.contains("NO RULE REMOVES 1 of the backups"), "{told}");
+        Ok(())
+    });
+}

@@ -190,3 +190,46 @@ fn a_standby_that_ends_its_mirror_keeps_out_of_the_shared_target_and_lacks_prote
         far.must(fleet, "backup run shop").map(drop)
     });
 }
+
+#[test]
+fn a_switch_misses_each_plan_and_the_group_of_a_schedule_and_an_abandoned_volume_leaves_the_target() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_guards", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_guards", [near, far], MIB, |fleet| {
+        let [local, offsite] = ["local", "offsite"].map(|name| fleet.home(name).display().to_string());
+        let plan = |name, volumes, to: &str| {
+            format!("backup plan {name} --volumes {volumes} --to {to} --every 366d")
+        };
+        near.must(fleet, &(plan("local", "db,wal", &local) + " --keep 3x1y"))?;
+        near.must(fleet, &plan("offsite", "db", &offsite))?;
+        near.must(fleet, "snapshot schedule db,wal --keep 2x1d")?;
+        let timed = fleet.home("timed").display().to_string();
+        near.must(fleet, &format!("backup wal --to {timed} --every 1d"))?;
+        far.must(fleet, "volume create own --size 1MiB")?;
+        refused(&far.ask(fleet, &plan("own", "own", &timed))?, &["backups of another cluster"])?;
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        Model::blank(MIB).check_arrives(fleet, far)?;
+        wait_for("the switch", SYNC_LIMIT, || near.must(fleet, "mirror switch shop --yes"))?;
+        wait_finding(fleet, far, "protection_lost", true)?;
+        let health = far.ask(fleet, "health")?.stdout;
+        for advice in ["--to DIR --every 366d --keep 3x1y`", "`blkrepl snapshot schedule db,wal --keep 2x1d`"]
+        {
+            ensure!(health.contains(advice), "{health}");
+        }
+        far.must(fleet, "snapshot schedule db,wal --keep 2x1d")?;
+        far.must(fleet, &plan("local", "db,wal", &local))?;
+        let health = far.ask(fleet, "health")?.stdout;
+        ensure!(health.contains("backups by several plans"), "{health}");
+        far.must(fleet, &plan("offsite", "db", &offsite))?;
+        wait_finding(fleet, far, "protection_lost", false)?;
+
+        wait_for("the switch back", SYNC_LIMIT, || far.must(fleet, "mirror switch shop --yes"))?;
+        wait_for("a smaller mirror", SYNC_LIMIT, || near.must(fleet, "mirror set shop --volumes wal"))?;
+        wait_for("the refusal", SYNC_LIMIT, || {
+            refused(&far.ask(fleet, "backup run offsite")?, &["another cluster's target"])
+        })
+    });
+}

@@ -65,6 +65,12 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     let old = state.plans.by_name.get(replaced.unwrap_or(name));
     // A repeated command must not mark an empty mount point.
     let kept_mark = old.filter(|old| old.settings.to == to && !request.replaced).map(|old| old.mark.clone());
+    // A plan that has left a shared target with its volumes may share it again for other mirrored ones.
+    let kept_mark =
+        kept_mark.filter(|mark| !mark.is_empty() || is_of_far_site(&state, &plan, mark).is_none());
+    if kept_mark.is_none() && !request.replaced {
+        check_not_inside(&state, &plan).await?;
+    }
     if kept_mark.is_none() && !(request.replaced && request.confirmed) {
         check_mounted(&state, &to).await?;
     }
@@ -120,6 +126,26 @@ async fn check_mounted(state: &ClusterState, to: &str) -> Result<(), Refusal> {
          it, add --replaced --yes to `blkrepl backup plan`",
         point.display()
     )))
+}
+
+/// Fails if a new target is one of the directories of another cluster's plan with a label, which have no own mark.
+async fn check_not_inside(state: &ClusterState, plan: &BackupPlan) -> Result<(), Refusal> {
+    let owner = state.cluster.map_or(0, |id| id.0);
+    let to = &plan.settings.to;
+    let mark_above = move |dir: &Path| {
+        let is_used = dir.join("manifest.json").exists() && !backup_target::is_marked(dir);
+        Ok(if is_used { backup_target::foreign_mark(&dir.join(".."), owner) } else { None })
+    };
+    let mut known = state.volumes.keys().flat_map(|id| state.sightings(*id));
+    match at_target(to, mark_above).await? {
+        Some(mark) if is_of_far_site(state, plan, &mark) != Some(true) && known.all(|it| it.place != *to) => {
+            Err(RefusalKind::Exists.with(format!(
+                "{to} is part of another cluster's target; choose another directory, or add --replaced if this cluster \
+                 replaces that one"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The mark for a new plan. It is that of another cluster only if that cluster is the far site of its volumes.

@@ -26,6 +26,11 @@ impl ClusterState {
             let volume = self.volumes.get(&id)?;
             let is_unfinished = roster.unfinished.contains(&id);
             let guards = self.guards(volume);
+            let plan = self.plans.by_name.values().find(|plan| self.planned_place(plan, volume).is_some());
+            let schedule = self.schedule_of(id).map(|schedule| {
+                let first = keyed.iter().find(|(_, id)| schedule.volumes.contains(id));
+                (schedule.keep.clone(), first.map_or(key, |(key, _)| *key))
+            });
             Some(OutlinedVolume {
                 key,
                 name: volume.name.clone(),
@@ -33,7 +38,9 @@ impl ClusterState {
                 is_unfinished,
                 guards: OutlinedGuards {
                     has_backups: guards.contains_key(&Guard::Backups),
-                    has_schedule: guards.contains_key(&Guard::Schedule),
+                    plan: plan.map(|plan| (plan.settings.every_s, plan.settings.keep.clone())),
+                    has_more_backups: guards.contains_key(&Guard::MoreBackups),
+                    schedule,
                     has_grants: guards.contains_key(&Guard::Grants),
                     latest: self.ancestry.get(&id).map(|it| it.latest(volume.lineage)).unwrap_or_default(),
                 },
@@ -60,9 +67,10 @@ impl ClusterState {
             has_served: roster.served.contains(name),
         };
         let volumes = || mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
-        let plans = self.plans.by_name.values();
-        let plans = plans.filter(|plan| volumes().any(|volume| self.planned_place(plan, volume).is_some()));
-        let marks = plans.map(|plan| plan.mark.clone()).take(OUTLINED_MAX).collect();
+        // The others follow, because the standby drops a volume after the source, and then needs its plan's mark.
+        let mut plans = Vec::from_iter(self.plans.by_name.values().filter(|plan| !plan.mark.is_empty()));
+        plans.sort_by_cached_key(|plan| volumes().all(|volume| self.planned_place(plan, volume).is_none()));
+        let marks = plans.iter().map(|plan| plan.mark.clone()).take(OUTLINED_MAX).collect();
         let outline = Outline {
             site: self.cluster.map(|cluster| OutlinedSite {
                 cluster,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use blkrepl_core::types::{ClusterId, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::retention::Retention;
 use crate::state::NAME_LEN_MAX;
 
 /// Maximum number of volumes of one mirror.
@@ -65,7 +66,7 @@ pub struct Outline {
 pub struct OutlinedSite {
     /// The id of its cluster.
     pub cluster: ClusterId,
-    /// The marks of the plans that cover the mirror's volumes. A mark may be that of a cluster which is gone.
+    /// The marks of its plans, those of the mirror's volumes first. A mark may be that of a cluster which is gone.
     pub marks: BTreeSet<String>,
     /// The era of its last takeover.
     pub takeover_era: Option<u64>,
@@ -77,8 +78,12 @@ pub struct OutlinedSite {
 pub struct OutlinedGuards {
     /// A plan or a timer backs it up.
     pub has_backups: bool,
-    /// It has a snapshot schedule.
-    pub has_schedule: bool,
+    /// The `every_s` and the rule of its first plan.
+    pub plan: Option<(Option<u64>, Option<Retention>)>,
+    /// Several plans back it up.
+    pub has_more_backups: bool,
+    /// The rule of its snapshot schedule, and the key of the mirror's first volume in that schedule.
+    pub schedule: Option<(Retention, VolumeKey)>,
     /// It has grants.
     pub has_grants: bool,
     /// The last backups that its content goes on from.
