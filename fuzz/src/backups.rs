@@ -16,7 +16,11 @@ pub fn backup_manifest(data: &[u8]) -> Verdict {
     let backups = Vec::from_iter(manifest.groups());
     for image in &manifest.images {
         for until in [None, Some(image.time)] {
-            let chosen = history.choose(&backups, std::slice::from_ref(&image.volume), until);
+            let chosen = history.choose(
+                &backups,
+                &blkrepl_backup::Subject::all(&backups, std::slice::from_ref(&image.volume)),
+                until,
+            );
             assert!(!matches!(chosen, Ok(None)), "no backup has {}", image.file);
         }
     }

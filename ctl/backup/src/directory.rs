@@ -115,8 +115,8 @@ impl Directory {
         let exists = fs::exists(path).with_context(|| format!("cannot read {shown}"))?;
         let why = if exists { "it has no manifest.json" } else { "it does not exist" };
         let text = format!(
-            "{shown} is no directory of backups: {why}. Name a plan, or the directory that `blkrepl backup --to` was \
-             given"
+            "{shown} is no directory of backups: {why}. Mount its storage, or name a plan or the directory that \
+             `blkrepl backup --to` was given"
         );
         Err(RefusalKind::NotFound.with(text).into())
     }
@@ -285,6 +285,12 @@ impl Directory {
     pub fn is_absent(path: &Path) -> bool {
         [FIRST, COPY].iter().all(|name| fs::exists(path.join(name)).is_ok_and(|exists| !exists))
             && !names_in(path).iter().any(|name| labels::is_image(name))
+    }
+
+    /// The volumes that have an image at `path`, by the names of the files. This is cheaper than reading the manifest.
+    pub fn volumes_in(path: &Path) -> BTreeSet<String> {
+        let images = names_in(path).into_iter().filter(|name| name.ends_with(IMAGE_ENDING));
+        images.filter_map(|name| Some(name.split_once('@')?.0.to_owned())).collect()
     }
 
     /// When the last check has ended, in seconds since 1970.

@@ -11,7 +11,8 @@ use blkrepl_api::snapshots::PointId;
 use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::base::bookmarks;
-use crate::manifest::{Backup, Descent, Image, Manifest};
+use crate::manifest::{Backup, Descent, Image, Manifest, Owner};
+use crate::subject::Subject;
 
 /// What a volume knows of its past.
 #[derive(Clone, Debug, Default)]
@@ -139,6 +140,14 @@ pub fn are_kin(one: &Image, other: &Image) -> bool {
 }
 
 impl Image {
+    /// The plan for which it was made, if that is on record.
+    pub fn plan(&self) -> Option<&str> {
+        match self.owner.as_ref()? {
+            Owner::Plan(name) | Owner::Run(name) if !name.is_empty() => Some(name),
+            _ => None,
+        }
+    }
+
     /// Whether both images are of one volume, or of the two sides of a mirrored one.
     pub fn is_same_volume(&self, other: &Self) -> bool {
         self.volume_id == other.volume_id
@@ -402,7 +411,7 @@ impl<'m> History<'m> {
     pub fn choose(
         &self,
         backups: &[Backup<'m>],
-        volumes: &[String],
+        volumes: &[Subject<'m>],
         until: Option<u64>,
     ) -> Result<Option<Backup<'m>>, Vec<Backup<'m>>> {
         let mut allowed = backups.to_vec();
@@ -428,11 +437,11 @@ impl<'m> History<'m> {
     /// The places in `allowed` of the newest backup of a volume, and of those that its rivals offer instead. Closed
     /// branches count only if no open one has a backup, or if they are nearer to the time that `is_asked` for: after a
     /// takeover, they have all that the lost site has backed up.
-    fn candidates(&self, allowed: &[Backup<'m>], volume: &str, is_asked: bool) -> Vec<usize> {
+    fn candidates(&self, allowed: &[Backup<'m>], volume: &Subject<'m>, is_asked: bool) -> Vec<usize> {
         let newest_of = |head: &'m Image| {
             let line = self.line_from(Some(head), head.fork());
             let is_in_line =
-                |backup: &Backup<'_>| backup.image_of(volume).is_some_and(|image| line.has(image));
+                |backup: &Backup<'m>| volume.image_in(*backup).is_some_and(|image| line.has(image));
             Some((allowed.iter().rposition(is_in_line)?, head))
         };
         for is_closed in [false, true] {

@@ -11,6 +11,7 @@
 //! holding          sums up what a directory holds of a volume; pure
 //! keeping          decides which backups a rule gives up; pure
 //! history          branches: which one a volume continues, and which backup a restore takes; pure
+//! subject          which images the name of a volume stands for; pure
 //! listing          which backups are offered, and which are damaged; pure
 //! layers           which file of a chain has each block
 //! scan             reads one file alone
@@ -48,6 +49,7 @@ mod room;
 mod scan;
 #[cfg(test)]
 mod simulator;
+mod subject;
 mod sums;
 #[cfg(test)]
 mod tests;
@@ -67,6 +69,7 @@ pub use qemu::check_installed;
 pub use ranges::Ranges;
 pub use read::{ImageReader, Loss};
 pub use room::reserve;
+pub use subject::Subject;
 pub use write::{NoRoom, Options, Source, Written, write};
 
 /// A file of the directory is not what was written. Any other error means that a command could not look.

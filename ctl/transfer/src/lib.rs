@@ -33,7 +33,7 @@ use blkrepl_host::signals::Interrupt;
 pub use blkrepl_stream::Run;
 
 pub use self::comparer::{Comparer, is_blank};
-pub use self::new_volume::{NewVolume, create_volume, done_with, outwait_writer};
+pub use self::new_volume::{NewVolume, create_volume, done_with, outwait_client, outwait_writer};
 pub use self::progress::Progress;
 pub use self::reader::PointReader;
 pub use self::room::GrowingClaim;

@@ -13,6 +13,7 @@ use blkrepl_api::{Admin, Done, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::fill::Fill;
 use blkrepl_host::config::check_name;
+use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
 
@@ -34,6 +35,19 @@ pub fn done_with(volume: &VolumeView, text: String) -> Done {
     let epoch = Some(volume.epoch);
     let primary = volume.primary.clone();
     Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
+}
+
+/// Waits until a client of the volume `name` that has ended is no longer on record. That takes a minute if the client
+/// has died together with the primary.
+pub fn outwait_client(admin: &Admin, name: &str, interrupt: &Interrupt) -> Result<()> {
+    let begun = Instant::now();
+    loop {
+        let Err(error) = wait_unused(admin, name, interrupt) else { return Ok(()) };
+        if interrupt.is_set() || begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || admin.volume(name).is_err() {
+            return Err(error);
+        }
+        console::err(format_args!("waiting until the last client has let go of {name}"));
+    }
 }
 
 /// Waits until the writer of the volume `name` has left. If the primary has died just after that, the new primary keeps

@@ -17,10 +17,11 @@ use crate::holding::Survey;
 use crate::keeping::{Pruning, Terms};
 use crate::listing::{Faults, Listing, Mark, Surroundings};
 use crate::manifest::{Backup, Format, Image, Manifest, Owner};
+use crate::subject::Subject;
 
 pub(super) const HOUR: u64 = 3600;
 pub(super) const DAY: u64 = 24 * HOUR;
-pub(super) const VOLUME: &str = "v00";
+const VOLUME: &str = "v00";
 pub(super) const PLAN: &str = "db";
 pub(super) const PLACE: &str = "/mnt/backup";
 /// The length of a full image. An increment has the length 1.
@@ -95,6 +96,8 @@ pub(super) struct World {
     pub(super) may_record: bool,
     /// The volume also has backups in another directory.
     pub(super) has_other_directory: bool,
+    /// The name of the volume at each site.
+    pub(super) names: [&'static str; 2],
     pub(super) hanging: Option<Begun>,
     pub(super) saved_machines: Vec<Machine>,
     pub(super) saved_target: Option<Target>,
@@ -163,6 +166,7 @@ impl World {
             capacity: u64::MAX,
             may_record: seed.is_multiple_of(2),
             has_other_directory: seed.is_multiple_of(4),
+            names: [VOLUME, if seed % 8 == 2 { "far" } else { VOLUME }],
             hanging: None,
             saved_machines: Vec::new(),
             saved_target: None,
@@ -206,7 +210,7 @@ impl World {
         let directory = &self.target.manifest.id;
         let record = AncestryView {
             id: machine.volume_id(),
-            name: VOLUME.into(),
+            name: self.names[machine.site].into(),
             site: format!("site-{}", machine.site),
             made: machine.ancestry.made(directory, machine.lineage).to_vec(),
             restored: machine.ancestry.restored(directory, machine.lineage).cloned(),
@@ -314,8 +318,8 @@ impl World {
         let machine = &self.machines[at];
         let id = PointId(self.parents.len() as u128);
         let time = machine.clock(self.now);
-        let mut image = Image::new(VOLUME, &machine.volume_id(), id, time, 0);
-        image.file = format!("{VOLUME}@{}-{}.qcow2", dated_name(time), id.0);
+        let mut image = Image::new(self.names[machine.site], &machine.volume_id(), id, time, 0);
+        image.file = format!("{}@{}-{}.qcow2", image.volume, dated_name(time), id.0);
         image.every_s = every_s;
         image.restore.clone_from(&machine.last_restore);
         image.owner = Some(owner.clone());
@@ -404,8 +408,11 @@ impl World {
 
     /// What `blkrepl restore` takes. The error has the candidates of several branches.
     pub(super) fn chosen(&self, until: Option<u64>) -> Result<Option<Image>, Vec<String>> {
-        let chosen =
-            History::of(&self.target.manifest).choose(&self.listing().backups, &[VOLUME.into()], until);
+        let all = self.listing().backups;
+        // An operator may know the volume by the name that it has at either site.
+        let named = all.get(self.parents.len() % all.len().max(1)).map(|backup| backup.0[0].volume.clone());
+        let subjects = Subject::all(&all, named.as_slice());
+        let chosen = History::of(&self.target.manifest).choose(&all, &subjects, until);
         let files = |all: Vec<Backup<'_>>| Vec::from_iter(all.iter().map(|backup| backup.0[0].file.clone()));
         Ok(chosen.map_err(files)?.map(|backup| backup.0[0].clone()))
     }

@@ -1,5 +1,7 @@
 //! Protection that belongs to a service, and the way back after the cluster is lost.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use blkrepl_tests::proc::refused;
 
 use super::*;
@@ -89,5 +91,86 @@ fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
         must("restore --from DIR --volume vol0 --as copy")?;
         check_volume(cluster, "copy", &models[0].content)?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)
+    });
+}
+
+#[test]
+fn a_restore_takes_no_directory_that_its_volume_has_left_or_that_has_gone_back() {
+    with_backups("backup_left", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("gold");
+        let ask = |line: &str| finish(command(cluster, "n1", dir, line));
+        let script = |script: &str| shell(cluster, "n1", dir, script);
+        let has = |name: &str| {
+            wait_until("a backup", SYNC_LIMIT, || listed(&dir.join(name)).is_ok_and(|all| !all.is_empty()))?;
+            findings(cluster, &[])
+        };
+        let mut model = Model::blank("vol0", MIB, 1);
+        cluster.must("volume set vol0 --label tier=gold")?;
+        ask("backup plan gold --label tier=gold --to DIR --every 366d")?.ok()?;
+        has("vol0")?;
+        let stale = listed(&dir.join("vol0"))?.remove(0);
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).ok().map(|now| now.as_secs());
+        wait_until("the next second", SYNC_LIMIT, || now() > stale["time"].as_u64())?;
+        model.touch(cluster)?;
+        describe_shop(cluster, "create --stopped", &["vol0"])?;
+        has("shop")?;
+        refused(
+            &ask("restore --from gold/vol0 --in-place")?,
+            &["NEWER BACKUP", "gold/shop", file_of(&stale)],
+        )?;
+        refused(&ask("restore --from DIR --volume vol0 --as copy")?, &["gold/shop", "gold/vol0"])?;
+        // No cluster has this copy on record.
+        refused(&script("cp -a . ../copy; blkrepl restore --from ../copy/vol0 --as copy")?, &["copy/shop"])?;
+        ask(&format!("restore --from gold/vol0 --at {} --as copy", file_of(&stale)))?.ok()?;
+        ask(&format!("backup pin gold {}", file_of(&stale)))?.ok()?;
+
+        script("blkrepl backup run gold; flock shop/lock cp ../copy/shop/manifest*.json shop")?.ok()?;
+        refused(&ask("restore --from gold/shop --in-place")?, &["NEWER BACKUP", "gone back in time"])?;
+        check_volume(cluster, "vol0", &model.content)
+    });
+}
+
+#[test]
+fn a_service_that_is_pointed_at_restored_copies_keeps_its_protection_and_its_way_back() {
+    with_backups("backup_pointed", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("shop");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let has =
+            |count| wait_until("a backup", SYNC_LIMIT, || listed(dir).is_ok_and(|all| all.len() == count));
+        open_shop(cluster)?;
+        must("snapshot schedule --service shop --keep 3x1d")?;
+        must("backup plan shop --to DIR --every 366d")?;
+        has(1)?;
+        must("restore --from shop --volume vol0,wal --as db2,wal2")?;
+        describe_shop(cluster, "update", &["db2", "wal2"])?;
+        has(2)?;
+        findings(cluster, &[])?;
+        let first = format!(" --at {}", file_of(&listed(dir)?[0]));
+        for (at, volumes) in [("", ["db2", "wal2"]), (&*first, ["vol0", "wal"])] {
+            let told = must(&format!("restore --from shop --in-place --dry-run{at}"))?;
+            let names = BTreeSet::from_iter(items(&told["volumes"]).iter().map(|volume| text(&volume["as"])));
+            ensure!(names == volumes.into(), "{told}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_restore_outwaits_the_attachment_that_a_stopped_service_has_left() {
+    with_backups("backup_attached", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        json(command(cluster, "n1", dir, "backup vol0 --to DIR"))?;
+        describe_shop(cluster, "create --stopped", &["vol0"])?;
+        // No node runs services, so the service stays enabled and waits.
+        let start = serde_json::json!({"op": "service", "name": "shop", "action": "start"});
+        blkrepl_tests::status::ask::<Value>(&cluster.node("n1")?.admin, &start)?;
+        // It stands in for the attachment that lasts a minute after the primary has died.
+        let client = connect_any(&cluster.targets_of("vol0")?, FAILOVER_LIMIT)?;
+        let mut restore = command(cluster, "n1", dir, "restore --from DIR --in-place")?;
+        let restore = Proc::spawn("restore", &mut restore, &top.join("log"))?;
+        let says = |words| wait_until(words, SYNC_LIMIT, || restore.output().contains(words));
+        says("waiting until the last client")?;
+        drop(client);
+        says("vol0 in place")
     });
 }

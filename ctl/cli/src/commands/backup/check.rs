@@ -42,7 +42,7 @@ impl BackupCheckArgs {
         };
         let mut views = Vec::new();
         let mut failures = Vec::new();
-        for (dir, _) in dirs {
+        for dir in dirs {
             go_on(&interrupt)?;
             let judged = check(invocation, &dir, &interrupt).and_then(|view| judge(views.push_mut(view)));
             failures.extend(judged.err());

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use blkrepl_backup::{Directory, History};
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
@@ -11,7 +12,6 @@ use super::record;
 use super::view::DirectoryView;
 use crate::help::examples;
 use crate::run::Invocation;
-use blkrepl_backup::Directory;
 
 /// List the backups in a directory. This needs no cluster.
 #[derive(Debug, Args)]
@@ -27,7 +27,8 @@ impl BackupListArgs {
         let view_of = |dir: &Path| {
             let directory = Directory::for_reading(dir, &Interrupt::default())?;
             let view = DirectoryView::of(&directory, None);
-            if view.has_problems() || view.backups.is_empty() {
+            let has_forked = !History::of(directory.manifest()).contested().is_empty();
+            if view.has_problems() || view.backups.is_empty() || has_forked {
                 record::update(invocation, dir, Some(&directory), None);
             }
             anyhow::Ok(view)
@@ -35,7 +36,7 @@ impl BackupListArgs {
         match Named::of(invocation, &self.dir) {
             Named::One(dir) => view_of(&dir).and_then(|view| invocation.print(&view, || view.text())),
             Named::Several(all) => {
-                let views = all.iter().map(|(dir, _)| view_of(dir)).collect::<anyhow::Result<Vec<_>>>()?;
+                let views = all.iter().map(|dir| view_of(dir)).collect::<anyhow::Result<Vec<_>>>()?;
                 let text = |view: &DirectoryView| format!("{}:\n{}", view.directory, view.text());
                 invocation.print(&views, || Vec::from_iter(views.iter().map(text)).join("\n"))
             }

@@ -14,8 +14,8 @@ use crate::run::Invocation;
 /// What a path or a name stands for.
 pub(super) enum Named {
     One(PathBuf),
-    /// The directories of a plan with a label, or below a path, each with its volumes.
-    Several(Vec<(PathBuf, Vec<String>)>),
+    /// The directories of a plan with a label, or below a path.
+    Several(Vec<PathBuf>),
 }
 
 impl Named {
@@ -41,8 +41,7 @@ impl Named {
         }
     }
 
-    /// The directories of backups in `to`, unless it is one itself. Those of deleted volumes are still there, and a new
-    /// cluster knows none of their `groups`.
+    /// The directories of backups in `to`, unless it is one itself and its plan has no `groups`.
     fn below(to: &Path, groups: &[GroupView]) -> Self {
         if groups.is_empty() && !Directory::is_absent(to) {
             return Self::One(to.into());
@@ -51,17 +50,7 @@ impl Named {
         let mut dirs = Vec::from_iter(entries.map(|entry| entry.path()));
         dirs.retain(|dir| dir.is_dir() && !Directory::is_absent(dir));
         dirs.sort();
-        let with_volumes = |dir: PathBuf| {
-            let group = groups.iter().find(|group| Path::new(&group.place) == dir);
-            let own = || Vec::from_iter(dir.file_name().map(|name| name.to_string_lossy().into_owned()));
-            let volumes = group.map_or_else(own, |group| group.volumes.clone());
-            (dir, volumes)
-        };
-        if dirs.is_empty() {
-            Self::One(to.into())
-        } else {
-            Self::Several(dirs.into_iter().map(with_volumes).collect())
-        }
+        if dirs.is_empty() { Self::One(to.into()) } else { Self::Several(dirs) }
     }
 }
 
@@ -81,23 +70,34 @@ fn warn_of_namesake(path: &Path, plan: &str, to: &Path) {
 
 /// The one directory that is meant. `hints` are volumes or files, which choose among those of a plan with a label.
 pub(super) fn one(invocation: &Invocation, path: &Path, hints: &[String]) -> Result<PathBuf> {
-    let mut all = match Named::of(invocation, path) {
+    let all = match Named::of(invocation, path) {
         Named::One(dir) => return Ok(dir),
         Named::Several(all) => all,
     };
-    let names = Vec::from_iter(
-        all.iter().filter_map(|(dir, _)| Some(path.join(dir.file_name()?).display().to_string())),
-    );
-    let volume_of = |hint: &String| hint.split('@').next().unwrap_or_default().to_owned();
-    all.retain(|(_, volumes)| hints.iter().all(|hint| volumes.contains(&volume_of(hint))));
-    match &all[..] {
+    let mut meant = all.clone();
+    if !hints.is_empty() {
+        meant.retain(|dir| {
+            let volumes = Directory::volumes_in(dir);
+            hints.iter().all(|hint| volumes.contains(hint.split('@').next().unwrap_or_default()))
+        });
+    }
+    // A volume that has joined or left a service is in two directories, but each of its files is in one.
+    let has_file = |dir: &PathBuf| hints.iter().any(|hint| hint.contains('@') && dir.join(hint).exists());
+    if meant.iter().any(has_file) {
+        meant.retain(has_file);
+    }
+    match &meant[..] {
         // Below a path that should have had backups, the only directory may be an old copy.
-        [(only, _)] if !hints.is_empty() || !path.is_dir() => Ok(only.clone()),
-        _ => Err(Refusal::invalid(format!(
-            "{} has a directory for each service or volume; name one of {}",
-            path.display(),
-            listed(&names)
-        ))
-        .into()),
+        [only] if !hints.is_empty() || !path.is_dir() => Ok(only.clone()),
+        _ => {
+            let offered = if meant.is_empty() { &all } else { &meant };
+            let name = |dir: &PathBuf| Some(path.join(dir.file_name()?).display().to_string());
+            Err(Refusal::invalid(format!(
+                "{} has a directory for each service or volume; name one of {}",
+                path.display(),
+                listed(&Vec::from_iter(offered.iter().filter_map(name)))
+            ))
+            .into())
+        }
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use blkrepl_api::time::span;
 use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_backup::{Backup, Directory, History, Image, are_kin};
+use blkrepl_backup::{Backup, Directory, History, Image, Subject, are_kin};
 use blkrepl_host::console;
 use blkrepl_transfer::member_id;
 
@@ -38,8 +38,21 @@ impl RestoreArgs {
         directory: &'m Directory,
         all: &[Backup<'m>],
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
-        let volumes = self.volumes(all, self.named(invocation, all)?)?;
-        let mut backup = self.backup(&History::of(directory.manifest()), all, &volumes)?;
+        let asked = self.volumes(all, self.named(invocation, all)?)?;
+        let subjects = Subject::all(all, &asked);
+        let mut backup = self.backup(&History::of(directory.manifest()), all, &subjects, &asked.join(","))?;
+        let images = subjects.iter().filter_map(|subject| subject.image_in(backup));
+        let volumes = Vec::from_iter(images.map(|image| image.volume.clone()));
+        if volumes != asked && self.volume.is_some() && self.names.is_none() && !self.in_place {
+            return Err(Refusal::invalid(format!(
+                "the backup of {} has {1} under the name {2}, as the far site of a mirror may; add --as {1}, or \
+                 choose --volume {2}",
+                when::shown(backup.time()),
+                asked.join(","),
+                volumes.join(",")
+            ))
+            .into());
+        }
         self.check_unlisted(directory, &volumes, backup)?;
         self.check_not_foreign(invocation, directory, all, backup)?;
         if self.at.is_some_and(|at| at.is_file && at.time != backup.time()) {
@@ -82,7 +95,16 @@ impl RestoreArgs {
     }
 
     fn allows(&self, backup: &Backup<'_>) -> bool {
-        self.at.is_none_or(|at| backup.time() == at.time || backup.time() < at.time && !self.exactly)
+        self.allows_time(backup.time())
+    }
+
+    pub(super) fn allows_time(&self, time: u64) -> bool {
+        self.at.is_none_or(|at| time == at.time || time < at.time && !self.exactly)
+    }
+
+    /// Whether the operator has chosen a backup, and not the newest one up to a time.
+    pub(super) fn names_one_backup(&self) -> bool {
+        self.exactly || self.at.is_some_and(|at| at.is_file)
     }
 
     /// Tells of an image that the manifest lacks, and that would be a better choice than `backup`. Fails if `--at`
@@ -188,7 +210,8 @@ impl RestoreArgs {
         Ok(volumes)
     }
 
-    /// The volumes of the newest backup that `--at` allows; `None` if another backup has none of them.
+    /// The volumes of the newest backup that `--at` allows. `None` if another backup has none of them, unless `--at`
+    /// names the backup, or one plan has made both: that plan has other volumes now.
     fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
         // A rebuilt manifest also lists what a killed backup has written of its volumes.
         let is_torn = |backup: &Backup<'_>| {
@@ -198,10 +221,16 @@ impl RestoreArgs {
         };
         let allowed = all.iter().rfind(|backup| self.allows(backup) && !is_torn(backup));
         let newest = allowed.or(all.first())?.0;
-        let is_kin = |image: &Image| newest.iter().any(|own| are_kin(own, image));
-        all.iter()
-            .all(|backup| backup.0.iter().any(is_kin))
-            .then(|| newest.iter().map(|image| image.volume.clone()).collect())
+        let is_named = self.names_one_backup() && self.at.is_some_and(|at| at.time == newest[0].time);
+        let is_kin = |image: &Image| {
+            newest.iter().any(|own| {
+                are_kin(own, image)
+                    || own.branch() == image.branch()
+                    || own.plan().is_some() && own.plan() == image.plan()
+            })
+        };
+        let is_clear = is_named || all.iter().all(|backup| backup.0.iter().any(is_kin));
+        is_clear.then(|| newest.iter().map(|image| image.volume.clone()).collect())
     }
 
     /// The backup from which an earlier run without `--at` has filled the volume `name` as the first one, or begun to.
@@ -224,17 +253,17 @@ impl RestoreArgs {
         Ok(all.iter().copied().find(is_it))
     }
 
-    /// The newest backup of all `volumes` that `--at` allows.
+    /// The newest backup of all `volumes`, which have these `names`, that `--at` allows.
     fn backup<'m>(
         &self,
         history: &History<'m>,
         all: &[Backup<'m>],
-        volumes: &[String],
+        volumes: &[Subject<'m>],
+        names: &str,
     ) -> Result<Backup<'m>, Refusal> {
         let mut backups = all.to_vec();
-        backups.retain(|backup| backup.covers(volumes));
+        backups.retain(|backup| volumes.iter().all(|volume| volume.image_in(*backup).is_some()));
         let dir = self.from.display();
-        let names = volumes.join(",");
         let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
             return Err(RefusalKind::NotFound.with(format!(
                 "no backup in {dir} has {names} at one instant; restore each by itself with --volume"

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! choice     which backup, and which of its volumes
+//! newer      whether a newer backup is elsewhere
 //! descent    tells the cluster and the directory which branch the volumes go on from
 //! new        fills new or empty volumes
 //! in_place   overwrites volumes that have data
@@ -13,6 +14,7 @@ mod choice;
 mod descent;
 mod in_place;
 mod new;
+mod newer;
 mod services;
 mod setup;
 
@@ -160,7 +162,9 @@ impl RestoreArgs {
             tell(Some(directory));
         }
         let (backup, chosen) = self.choose(invocation, directory, &all)?;
-        let _hold = directory.hold(&Vec::from_iter(chosen.iter().map(|(image, _)| *image)))?;
+        let images = Vec::from_iter(chosen.iter().map(|(image, _)| *image));
+        self.check_newest(invocation, directory, &images)?;
+        let _hold = directory.hold(&images)?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
         let restore = Restore { args: self, invocation, job, interrupt, directory, backup };

@@ -6,7 +6,7 @@ use blkrepl_api::services::{ServiceAction, ServiceState};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, StatusView, request};
 use blkrepl_host::console;
-use blkrepl_transfer::wait_unused;
+use blkrepl_transfer::outwait_client;
 
 use super::super::points::patiently;
 use super::super::record;
@@ -71,7 +71,7 @@ impl Restore<'_> {
                 .volumes
                 .iter()
                 .filter(|volume| !lost.contains(volume))
-                .try_for_each(|volume| wait_unused(self.invocation, volume, self.interrupt))?;
+                .try_for_each(|volume| outwait_client(self.invocation, volume, self.interrupt))?;
         }
         Ok(())
     }

@@ -1,0 +1,131 @@
+//! Looks outside a directory for a backup that is newer than all in it, so that no restore brings stale data unasked.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use blkrepl_api::health::quoted;
+use blkrepl_api::{Refusal, StatusView, when};
+use blkrepl_backup::{Directory, Image};
+use blkrepl_disks::backup_target;
+use blkrepl_host::console;
+
+use super::super::record;
+use super::RestoreArgs;
+use crate::run::Invocation;
+
+/// A backup of a volume that the directory of a restore lacks.
+struct Newer {
+    time: u64,
+    place: Place,
+}
+
+enum Place {
+    /// Another directory of the same plan with a label. The volume has joined or left a service, or was renamed.
+    Sibling(PathBuf),
+    /// The directory itself, before it went back in time.
+    Here,
+    /// Any other target. The operator may have a reason to pass it over.
+    Elsewhere(String),
+}
+
+impl RestoreArgs {
+    /// Tells of newer backups of the `images` that `--at` would allow. Fails if the operator evidently means those.
+    pub(super) fn check_newest(
+        &self,
+        invocation: &Invocation,
+        directory: &Directory,
+        images: &[&Image],
+    ) -> Result<()> {
+        if self.names_one_backup() {
+            return Ok(());
+        }
+        let status = invocation.status().ok();
+        let target = directory
+            .path()
+            .parent()
+            .filter(|above| backup_target::is_marked(above) && !backup_target::is_marked(directory.path()));
+        for image in images {
+            let own = directory.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
+            let newest = own.map(|it| it.time).filter(|time| self.allows_time(*time)).max();
+            let mut all = target.map(|target| in_siblings(target, directory, image)).unwrap_or_default();
+            all.extend(status.iter().flat_map(|status| self.on_record(status, directory, target, image)));
+            all.retain(|newer| Some(newer.time) > newest && self.allows_time(newer.time));
+            let weight = |newer: &&Newer| (!matches!(newer.place, Place::Elsewhere(_)), newer.time);
+            if let Some(newer) = all.iter().max_by_key(weight) {
+                self.tell_of(newer, image)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the cluster knows of the backups of an image's volume. `target` is that of the directory's plan by label.
+    fn on_record(
+        &self,
+        status: &StatusView,
+        directory: &Directory,
+        target: Option<&Path>,
+        image: &Image,
+    ) -> Vec<Newer> {
+        let volume = status.volumes.iter().filter(|volume| volume.id == image.volume_id);
+        let here = record::place(&self.from);
+        let mut all = Vec::new();
+        for known in volume.flat_map(|volume| volume.targets()) {
+            let path = Path::new(&known.place);
+            let is_beside = |target| [Some(target), Path::new(&here).parent()].contains(&path.parent());
+            let place = if known.place == here || path == directory.path() {
+                // A backup may have ended since the directory was read.
+                let has_gone_back =
+                    directory.manifest().is_behind(&known.holding) && directory.check_current().is_ok();
+                if !has_gone_back {
+                    continue;
+                }
+                Place::Here
+            } else if known.plan.is_some() && target.is_some_and(is_beside) {
+                Place::Sibling(path.into())
+            } else {
+                Place::Elsewhere(known.place.clone())
+            };
+            let time = known.holding.times.iter().copied().rfind(|time| self.allows_time(*time));
+            all.extend(time.map(|time| Newer { time, place }));
+        }
+        all
+    }
+
+    fn tell_of(&self, newer: &Newer, image: &Image) -> Result<()> {
+        let (whereabouts, is_meant) = match &newer.place {
+            Place::Sibling(path) => (
+                format!(
+                    "is in another directory of the plan: use --from {}",
+                    quoted(&path.to_string_lossy())
+                ),
+                true,
+            ),
+            Place::Here => ("is on record, but the directory has gone back in time".into(), self.in_place),
+            Place::Elsewhere(place) => (format!("is on record in {place}"), false),
+        };
+        let text =
+            format!("A NEWER BACKUP of {}, of {}, {whereabouts}", image.volume, when::shown(newer.time));
+        ensure!(
+            !is_meant,
+            Refusal::invalid(format!("{text}. For the older backup, add --at {}", image.file))
+        );
+        console::err(text);
+        Ok(())
+    }
+}
+
+/// The backups of an image's volume in the other directories of a `target`. A new cluster has no record of them.
+fn in_siblings(target: &Path, directory: &Directory, image: &Image) -> Vec<Newer> {
+    let mut all = Vec::new();
+    for path in target.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
+        if Directory::volumes_in(&path).contains(&image.volume)
+            && !backup_target::is_marked(&path)
+            && let Ok(other) = Directory::for_reading(&path, &record::impatient())
+            && other.path() != directory.path()
+        {
+            let images = other.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
+            all.extend(images.map(|it| Newer { time: it.time, place: Place::Sibling(path.clone()) }));
+        }
+    }
+    all
+}
