@@ -241,8 +241,8 @@ fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>>
     groups
 }
 
-/// The refusal of a target that a timer of another cluster backs up to. A timer leaves no mark, so the plan's mark would
-/// shut that timer out.
+/// The refusal of a target that a timer of another cluster backs up to. A timer leaves no mark, so the plan's mark
+/// would shut that timer out.
 fn foreign_timer(invocation: &Invocation, plan: &PlanSpec) -> Result<Option<Refusal>> {
     let to = Path::new(&plan.settings.to);
     if Directory::is_absent(to) || to.ancestors().take(2).any(backup_target::is_marked) {
