@@ -176,6 +176,7 @@ mod tests {
     use crate::fixture::{Cluster, MIRROR, VOL, create_mirror, member};
     use crate::service::{ServiceOp, ServiceSpec, VolumeUse};
     use crate::state::mirrors::{Adjustment, CommonPoint, FarNode, Position, RecoveryPoint, Start};
+    use crate::state::plans::BackupPlan;
 
     fn change(change: Change) -> ClusterOp {
         ClusterOp::Mirror(MirrorOp::Change { id: MIRROR, change: Box::new(change) })
@@ -293,6 +294,21 @@ mod tests {
         }
         c.must(step(&c, Step::Settle));
         c.must(change(Change::Leave));
+    }
+
+    #[test]
+    fn an_outline_lacks_the_mark_of_a_plan_for_another_mirror() {
+        let mut c = following();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        for (name, volume) in [("a", VOL), ("b", NEW)] {
+            let plan = BackupPlan { volumes: vec![volume], mark: name.into(), ..Default::default() };
+            c.state.plans.by_name.insert(name.into(), plan);
+        }
+        let marks = |c: &Cluster| Vec::from_iter(c.state.outline(shop(c)).site.unwrap().marks);
+        assert_eq!(marks(&c), ["a", "b"]);
+        let other = Mirror { volumes: vec![NEW], ..shop(&c).clone() };
+        c.state.mirrors.insert("other".into(), other);
+        assert_eq!(marks(&c), ["a"]);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Makes the outline of this site, which the far site gets in each round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::Mirror;
 use super::roster::{OUTLINED_MAX, Outline, OutlinedGuards, OutlinedService, OutlinedSite, OutlinedVolume};
 use crate::level::Level;
 use crate::state::ClusterState;
+use crate::state::plans::BackupPlan;
 use crate::state::protection::Guard;
 use crate::state::services::every_node::base_name;
 use crate::state::services::record::Service;
@@ -14,6 +15,19 @@ impl ClusterState {
     /// The services that run only while this site is the source of the mirror.
     pub(super) fn services_bound_to(&self, mirror: &Mirror) -> BTreeMap<&String, &Service> {
         self.services_on(mirror).flat_map(|(name, _)| self.services.downstream(base_name(name))).collect()
+    }
+
+    /// The marks of the targets that the far site may share. The standby drops a volume after the source, and then
+    /// needs the mark of a plan that has no mirrored volume. A plan for another mirror may have a third site's mark.
+    fn marks_for(&self, mirror: &Mirror) -> BTreeSet<String> {
+        let covers = |plan: &BackupPlan, mirror: &Mirror| {
+            let mut volumes = mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
+            volumes.any(|volume| self.planned_place(plan, volume).is_some())
+        };
+        let marked = self.plans.by_name.values().filter(|plan| !plan.mark.is_empty());
+        let (own, others): (Vec<_>, Vec<_>) = marked.partition(|plan| covers(plan, mirror));
+        let unmirrored = others.into_iter().filter(|plan| !self.mirrors.values().any(|it| covers(plan, it)));
+        own.into_iter().chain(unmirrored).map(|plan| plan.mark.clone()).take(OUTLINED_MAX).collect()
     }
 
     /// This site's volumes and services, as far as they have to do with the mirror.
@@ -66,15 +80,10 @@ impl ClusterState {
             has_node: self.services.hosts.iter().any(|node| self.is_meant_for(service, *node)),
             has_served: roster.served.contains(name),
         };
-        let volumes = || mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
-        // The others follow, because the standby drops a volume after the source, and then needs its plan's mark.
-        let mut plans = Vec::from_iter(self.plans.by_name.values().filter(|plan| !plan.mark.is_empty()));
-        plans.sort_by_cached_key(|plan| volumes().all(|volume| self.planned_place(plan, volume).is_none()));
-        let marks = plans.iter().map(|plan| plan.mark.clone()).take(OUTLINED_MAX).collect();
         let outline = Outline {
             site: self.cluster.map(|cluster| OutlinedSite {
                 cluster,
-                marks,
+                marks: self.marks_for(mirror),
                 takeover_era: mirror.takeover_era,
             }),
             volumes: mirror.carried().into_iter().filter_map(volume).collect(),

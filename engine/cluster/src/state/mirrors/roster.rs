@@ -66,7 +66,7 @@ pub struct Outline {
 pub struct OutlinedSite {
     /// The id of its cluster.
     pub cluster: ClusterId,
-    /// The marks of its plans, those of the mirror's volumes first. A mark may be that of a cluster which is gone.
+    /// The marks of its plans, except those for other mirrors. A mark may be that of a cluster which is gone.
     pub marks: BTreeSet<String>,
     /// The era of its last takeover.
     pub takeover_era: Option<u64>,
