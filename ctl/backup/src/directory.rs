@@ -293,6 +293,21 @@ impl Directory {
         images.filter_map(|name| Some(name.split_once('@')?.0.to_owned())).collect()
     }
 
+    /// Whether the directory at `path` may have backups of the volumes of these images, under any name. This is cheaper
+    /// than reading the manifest.
+    pub fn may_have(path: &Path, images: &[&Image]) -> Result<bool> {
+        fs::read_dir(path)?;
+        // The names of a volume's files are in the order of their times.
+        let files = names_in(path).into_iter().filter(|name| name.ends_with(IMAGE_ENDING));
+        let newest =
+            BTreeMap::from_iter(files.filter_map(|file| Some((file.split_once('@')?.0.to_owned(), file))));
+        Ok(newest.iter().any(|(volume, file)| {
+            let labelled = labels::image_at(&path.join(file));
+            let is_same = |image: &Image| labelled.as_ref().is_some_and(|it| it.is_same_volume(image));
+            images.iter().any(|image| image.volume == *volume || is_same(image))
+        }))
+    }
+
     /// When the last check has ended, in seconds since 1970.
     fn checked(&self) -> Option<u64> {
         io::read_to_string(self.open(CHECKED).ok()?.take(32)).ok()?.trim().parse().ok()

@@ -2,7 +2,9 @@
 //! manifest is rebuilt from the labels, and from the headers of the images that have none.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::Read;
+use std::path::Path;
 
 use anyhow::Result;
 use blkrepl_api::snapshots::PointId;
@@ -119,6 +121,14 @@ fn read(directory: &Directory, file: &str) -> Result<Option<Label>> {
         found.take(BYTES_MAX as u64).read_to_end(&mut json)?;
     }
     Ok(Label::parse(&json).filter(|label| label.image.file == file))
+}
+
+/// What the label beside the image at `path` says of that image.
+pub(crate) fn image_at(path: &Path) -> Option<Image> {
+    let mut json = Vec::new();
+    let label = File::open(path.with_added_extension(LABEL_ENDING.trim_start_matches('.'))).ok()?;
+    label.take(BYTES_MAX as u64).read_to_end(&mut json).ok()?;
+    Some(Label::parse(&json)?.image)
 }
 
 /// The manifest that the files with these `names` give; `None` if none of them is a backup.

@@ -131,6 +131,19 @@ fn a_restore_takes_no_directory_that_its_volume_has_left_or_that_has_gone_back()
 }
 
 #[test]
+fn a_restore_finds_the_newer_directory_of_a_renamed_volume_without_a_record() {
+    with_backups("backup_renamed", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let script = |script: &str| shell(cluster, "n1", top, script);
+        script(
+            "blkrepl backup vol0 --to vol0; blkrepl volume rename vol0 --to db; sleep 1; blkrepl backup db --to db; \
+             blkrepl volume delete db --yes; printf %032d 0 >.blkrepl-target",
+        )?
+        .ok()?;
+        refused(&script("blkrepl restore --from vol0 --as copy")?, &["NEWER BACKUP", "/db"])
+    });
+}
+
+#[test]
 fn a_service_that_is_pointed_at_restored_copies_keeps_its_protection_and_its_way_back() {
     with_backups("backup_pointed", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("shop");

@@ -44,10 +44,11 @@ impl RestoreArgs {
             .path()
             .parent()
             .filter(|above| backup_target::is_marked(above) && !backup_target::is_marked(directory.path()));
+        let siblings = target.map(|target| siblings(target, directory, images)).unwrap_or_default();
         for image in images {
             let own = directory.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
             let newest = own.map(|it| it.time).filter(|time| self.allows_time(*time)).max();
-            let mut all = target.map(|target| in_siblings(target, directory, image)).unwrap_or_default();
+            let mut all = Vec::from_iter(siblings.iter().flat_map(|other| in_sibling(other, image)));
             all.extend(status.iter().flat_map(|status| self.on_record(status, directory, target, image)));
             all.retain(|newer| Some(newer.time) > newest && self.allows_time(newer.time));
             let weight = |newer: &&Newer| (!matches!(newer.place, Place::Elsewhere(_)), newer.time);
@@ -114,18 +115,30 @@ impl RestoreArgs {
     }
 }
 
-/// The backups of an image's volume in the other directories of a `target`. A new cluster has no record of them.
-fn in_siblings(target: &Path, directory: &Directory, image: &Image) -> Vec<Newer> {
+/// The other directories of a `target` that have backups of these images' volumes. A new cluster has no record of them.
+fn siblings(target: &Path, directory: &Directory, images: &[&Image]) -> Vec<Directory> {
     let mut all = Vec::new();
     for path in target.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
-        if Directory::volumes_in(&path).contains(&image.volume)
-            && !backup_target::is_marked(&path)
-            && let Ok(other) = Directory::for_reading(&path, &record::impatient())
-            && other.path() != directory.path()
-        {
-            let images = other.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
-            all.extend(images.map(|it| Newer { time: it.time, place: Place::Sibling(path.clone()) }));
+        let is_other = path.is_dir() && path != directory.path() && !path.ends_with("lost+found");
+        if !is_other || backup_target::is_marked(&path) {
+            continue;
+        }
+        let opened = Directory::may_have(&path, images)
+            .and_then(|may| may.then(|| Directory::for_reading(&path, &record::impatient())).transpose());
+        match opened {
+            Ok(other) => all.extend(other.filter(|other| other.path() != directory.path())),
+            Err(why) => {
+                console::err(format_args!(
+                    "it is not known whether {} has a newer backup: {why:#}",
+                    path.display()
+                ));
+            }
         }
     }
     all
+}
+
+fn in_sibling(other: &Directory, image: &Image) -> impl Iterator<Item = Newer> {
+    let images = other.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
+    images.map(|it| Newer { time: it.time, place: Place::Sibling(other.path().into()) })
 }
