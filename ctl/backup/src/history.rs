@@ -11,7 +11,7 @@ use blkrepl_api::snapshots::PointId;
 use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::base::bookmarks;
-use crate::manifest::{Backup, Descent, Image, Manifest, Owner};
+use crate::manifest::{Backup, Descent, Image, Manifest};
 use crate::subject::Subject;
 
 /// What a volume knows of its past.
@@ -140,14 +140,6 @@ pub fn are_kin(one: &Image, other: &Image) -> bool {
 }
 
 impl Image {
-    /// The plan for which it was made, if that is on record.
-    pub fn plan(&self) -> Option<&str> {
-        match self.owner.as_ref()? {
-            Owner::Plan(name) | Owner::Run(name) if !name.is_empty() => Some(name),
-            _ => None,
-        }
-    }
-
     /// Whether both images are of one volume, or of the two sides of a mirrored one.
     pub fn is_same_volume(&self, other: &Self) -> bool {
         self.volume_id == other.volume_id

@@ -230,6 +230,14 @@ pub struct Image {
 }
 
 impl Image {
+    /// The plan for which it was made, if that is on record.
+    pub fn plan(&self) -> Option<&str> {
+        match self.owner.as_ref()? {
+            Owner::Plan(name) | Owner::Run(name) if !name.is_empty() => Some(name),
+            _ => None,
+        }
+    }
+
     /// True if the volume held only zeroes.
     pub fn is_blank(&self) -> bool {
         self.hash == ContentHash::default() && !self.lacks_hash

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use blkrepl_api::health::listed;
-use blkrepl_api::plans::GroupView;
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::Directory;
 use blkrepl_host::console;
@@ -27,7 +26,7 @@ impl Named {
         let name = if path.is_relative() { name } else { None };
         let plans =
             name.and_then(|name| invocation.ask(&request::BackupPlans { name: Some(name.into()) }).ok());
-        let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::below(path, &[]) };
+        let Some(plan) = plans.and_then(|mut plans| plans.pop()) else { return Self::below(path, false) };
         let to = Path::new(&plan.spec.settings.to);
         if !Directory::is_absent(path) {
             warn_of_namesake(path, &plan.name, to);
@@ -37,13 +36,13 @@ impl Named {
             Some(_) if plan.spec.labels.is_empty() || parts.next().is_some() => Self::One(path.into()),
             Some(below) => Self::One(to.join(below)),
             None if plan.spec.labels.is_empty() => Self::One(to.into()),
-            None => Self::below(to, &plan.groups),
+            None => Self::below(to, !plan.groups.is_empty()),
         }
     }
 
-    /// The directories of backups in `to`, unless it is one itself and its plan has no `groups`.
-    fn below(to: &Path, groups: &[GroupView]) -> Self {
-        if groups.is_empty() && !Directory::is_absent(to) {
+    /// The directories of backups in `to`, unless it is one itself and its plan has no groups.
+    fn below(to: &Path, has_groups: bool) -> Self {
+        if !has_groups && !Directory::is_absent(to) {
             return Self::One(to.into());
         }
         let entries = to.read_dir().into_iter().flatten().flatten();
