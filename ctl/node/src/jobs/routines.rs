@@ -74,9 +74,14 @@ impl Routine for Schedules {
 struct BackupPlans(Arc<JobRunner>);
 
 impl BackupPlans {
-    /// A plan gets a turn at least so often, which notices files that have vanished, and a check that is due.
-    const LOOK_INTERVAL: Duration = Duration::from_secs(900);
     const PAUSE_MIN: Duration = Duration::from_secs(5);
+    const PAUSE_MAX: Duration = Duration::from_mins(15);
+
+    /// A plan gets a turn at least so often, which notices files that have vanished, and a check that is due. Each turn
+    /// reads the plan's directories, so a cluster with many planned volumes looks less often.
+    fn look_interval(planned_volumes: usize) -> Duration {
+        Duration::from_secs(5 * planned_volumes as u64).clamp(Duration::from_mins(1), Self::PAUSE_MAX)
+    }
 }
 
 impl Routine for BackupPlans {
@@ -85,24 +90,19 @@ impl Routine for BackupPlans {
     type Situation = turns::Situation;
 
     fn pace(&self) -> Pace {
-        Pace {
-            turns_max: 8,
-            slow: Some(Duration::from_secs(30)),
-            pause: (Self::PAUSE_MIN, Self::LOOK_INTERVAL),
-        }
+        Pace { turns_max: 8, slow: Some(Duration::from_secs(30)), pause: (Self::PAUSE_MIN, Self::PAUSE_MAX) }
     }
 
     fn agenda(&mut self, state: &Arc<ClusterState>) -> Agenda<Self> {
         let now = wall_seconds();
         let mut wanted = Vec::new();
         if self.0.cluster.leads() {
+            let groups =
+                state.plans.by_name.values().flat_map(|plan| state.planned_groups(plan).into_values());
+            let look = Self::look_interval(groups.flatten().count());
             for (name, plan) in state.plans.by_name.iter() {
                 let check = plan.settings.check_every_s.map_or(Duration::MAX, Duration::from_secs);
-                let rest = if turns::is_done(state, name, now) {
-                    check.min(Self::LOOK_INTERVAL)
-                } else {
-                    Self::PAUSE_MIN
-                };
+                let rest = if turns::is_done(state, name, now) { check.min(look) } else { Self::PAUSE_MIN };
                 let situation = turns::Situation::of(state, plan, now);
                 wanted.extend(situation.map(|situation| Wanted {
                     key: name.clone(),
