@@ -231,8 +231,15 @@ fn two_scripts_keep_their_own_backups_and_a_restore_keeps_the_newest() {
         }
         ensure!((owned(dir, "script 9x1w")?, owned(dir, "by hand")?) == (2, 1), "{:?}", listed(dir)?);
 
-        let told = must("backup vol0 --to DIR --keep 9x1w --dry-run")?;
-        ensure!(text(&told["text"]).contains("would remove none"), "{told}");
+        let before = listed(dir)?;
+        for rule in ["--keep 9x1w ", ""] {
+            let told = must(&format!("backup vol0 --to DIR {rule}--dry-run"))?;
+            ensure!(text(&told["text"]).contains("would remove none") && listed(dir)? == before, "{told}");
+        }
+        for (volume, to, why) in [("vol1", dir, "vol1"), ("vol0", &top.join("a/b"), "above it is missing")] {
+            let line = format!("backup {volume} --to DIR --dry-run");
+            refused(&finish(command(cluster, "n1", to, &line))?, &[why])?;
+        }
 
         let all = listed(dir)?;
         must(&format!("restore --from DIR --at {} --in-place", file_of(&all[0])))?;

@@ -191,6 +191,23 @@ fn a_standby_that_ends_its_mirror_keeps_out_of_the_shared_target_and_lacks_prote
     });
 }
 
+/// Makes the backups in a directory those of a cluster that is neither site.
+fn as_third_cluster(dir: &std::path::Path) -> Result<()> {
+    for path in std::fs::read_dir(dir)?.flatten().map(|entry| entry.path()) {
+        if path.to_string_lossy().ends_with(".qcow2.json") {
+            let json = std::fs::read_to_string(&path)?;
+            let label: Value = serde_json::from_str(&json)?;
+            let json = json.replace(text(&label["image"]["descent"]["site"]), &"3".repeat(32));
+            let sum =
+                blake3::hash(json.trim_end().replace(&format!(r#""sum":{},"#, label["sum"]), "").as_bytes());
+            std::fs::write(&path, json.replace(text(&label["sum"]), &sum.to_hex()))?;
+        }
+    }
+    Ok(["manifest.json", "manifest-copy.json"]
+        .iter()
+        .try_for_each(|name| std::fs::remove_file(dir.join(name)))?)
+}
+
 #[test]
 fn a_switch_misses_each_plan_and_the_group_of_a_schedule_and_an_abandoned_volume_leaves_the_target() {
     if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
@@ -210,8 +227,18 @@ fn a_switch_misses_each_plan_and_the_group_of_a_schedule_and_an_abandoned_volume
         near.must(fleet, &format!("backup wal --to {timed} --every 1d"))?;
         far.must(fleet, "volume create own --size 1MiB")?;
         refused(&far.ask(fleet, &plan("own", "own", &timed))?, &["backups of another cluster"])?;
+        let file = fleet.home("plan.toml");
+        std::fs::write(&file, format!("[backup.own]\nvolumes = [\"own\"]\nto = \"{timed}\"\n"))?;
+        refused(&far.ask(fleet, &format!("apply {}", file.display()))?, &["backups of another cluster"])?;
+        let strangers = fleet.home("strangers").display().to_string();
+        far.must(fleet, &format!("backup own --to {strangers}"))?;
         near.mirror_to(fleet, far, "--every 1s", "")?;
         Model::blank(MIB).check_arrives(fleet, far)?;
+        wait_for("the far site's id", SYNC_LIMIT, || {
+            far.must(fleet, &(plan("timed", "wal", &timed) + " --dry-run"))
+        })?;
+        as_third_cluster(&fleet.home("strangers"))?;
+        refused(&near.ask(fleet, &plan("third", "db", &strangers))?, &["backups of another cluster"])?;
         wait_for("the switch", SYNC_LIMIT, || near.must(fleet, "mirror switch shop --yes"))?;
         wait_finding(fleet, far, "protection_lost", true)?;
         let health = far.ask(fleet, "health")?.stdout;

@@ -35,6 +35,7 @@ use clap::Args;
 
 use super::cluster_file::present::Present;
 use super::cluster_file::read;
+use crate::commands::backup::outlook;
 use crate::help::examples;
 use crate::run::{ConfirmArgs, Invocation};
 use draft::{Options, Plan};
@@ -81,14 +82,19 @@ impl ApplyArgs {
             waits: !self.no_wait,
             client_dir,
         };
-        let Plan { mut report, trials, mut steps } =
-            Plan::new(&wanted, places, &Present::certain(invocation)?, &options)?;
+        let present = Present::certain(invocation)?;
+        let Plan { mut report, trials, mut steps } = Plan::new(&wanted, places, &present, &options)?;
         if Folder::of(&invocation.socket).is_some() {
             // A node of an earlier release does not tell the name.
             step::fit_to_client(&mut steps, &invocation.ask(&Hello {})?.client.unwrap_or_default())?;
         }
         for trial in &trials {
             step::try_out(invocation, trial)?;
+        }
+        for (name, plan) in &wanted.plans {
+            if present.setup.plans.get(name).is_none_or(|old| old.settings.to != plan.settings.to) {
+                outlook::check_free(invocation, plan)?;
+            }
         }
         // Not `Invocation::print`: a reader that has gone, as with `| head`, must not end the command half way.
         let tell = |text: &str| if invocation.json { console::err(text) } else { console::out(text) };

@@ -97,22 +97,18 @@ fn grace_words(pruning: &Pruning, list: fn(&[String]) -> String) -> Option<Strin
     ))
 }
 
-/// Says what a rule does to the backups of these volumes at `path`; `None` if it removes none. Changes nothing.
+/// Says what a rule does to the backups of these volumes; `None` if it removes none. Changes nothing.
 pub(super) fn preview(
     invocation: &Invocation,
     status: &StatusView,
     names: &[String],
-    path: &Path,
+    directory: &mut Directory,
     terms: &Terms,
     removes: &str,
 ) -> Result<Option<String>> {
     let interrupt = &Interrupt::default();
-    if Directory::is_absent(path) {
-        return Ok(None);
-    }
-    let mut directory = Directory::for_reading(path, interrupt)?;
     let evidence =
-        evidence::on_record(invocation, status, &find_volumes(status, names)?, &directory, interrupt)?;
+        evidence::on_record(invocation, status, &find_volumes(status, names)?, directory, interrupt)?;
     if evidence.iter().all(|it| it.record.may_record) {
         directory.record_history();
     }

@@ -7,6 +7,7 @@
 //! delete, pin, choose   those that change what the directory keeps
 //! restore               `restore`
 //! job                   makes one backup, and prunes
+//! outlook               what a new or changed plan finds in its directories
 //! rota                  in which order a plan's job works on its directories
 //! named                 the directories that a plan's name stands for
 //! evidence              asks what volumes go on from, and tells the cluster of backups and restores
@@ -25,6 +26,7 @@ mod forget;
 mod job;
 mod list;
 mod named;
+pub(crate) mod outlook;
 mod pin;
 mod plan;
 mod points;

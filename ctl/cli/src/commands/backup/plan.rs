@@ -1,33 +1,23 @@
 //! `blkrepl backup plan`.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use blkrepl_api::checksums::parse_switch;
-use blkrepl_api::health::{is_standby, mirror_of};
 use blkrepl_api::labels::{Labels, parse_new};
 use blkrepl_api::plans::{self, Cycle, PlanSpec};
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
-use blkrepl_api::{Done, Refusal, RefusalKind, StatusView, VolumeView, request, when};
-use blkrepl_backup::{Directory, Evidence, Image, Owner, Terms};
+use blkrepl_api::{Done, Refusal, request, when};
+use blkrepl_backup::{Owner, Terms};
 use blkrepl_cluster::{Level, Retention};
-use blkrepl_disks::backup_target;
 use blkrepl_host::args::local_path;
-use blkrepl_host::signals::Interrupt;
 use clap::{Args, ValueHint};
 
-use super::job::{find_volumes, preview};
 use super::take::Names;
-use super::{evidence, record};
+use super::{outlook, record};
 use crate::help::examples;
 use crate::run::Invocation;
-
-/// How long a changed rule may look at the plan's directories.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Have the cluster make backups regularly, prune them, and check them.
 ///
@@ -134,12 +124,6 @@ impl Change {
         let looks = self.keep.is_some() || self.to.is_some() || yes;
         let enters = self.to.is_some() && !replaced;
         let plan = self.applied(invocation, &name)?;
-        if enters {
-            let plan = plan.clone();
-            // The node says why a directory cannot be used.
-            let foreign = in_time(invocation, move |invocation| foreign_timer(invocation, &plan));
-            foreign.unwrap_or_default().map_or(Ok(()), Err)?;
-        }
         let terms = Terms {
             owner: Owner::Plan(name.clone()),
             keep: plan.settings.keep.clone(),
@@ -147,7 +131,7 @@ impl Change {
             every_s: Some(plan.settings.interval()),
             has_plan: true,
         };
-        let removals = |removes| removals(invocation, &plan, &terms, removes);
+        let removals = |removes| outlook::of(invocation, &plan, terms, enters, removes);
         let request =
             request::BackupPlan { name, plan: plan.clone(), replaced, confirmed: yes, former: None, dry_run };
         if dry_run {
@@ -156,12 +140,12 @@ impl Change {
             if invocation.partial_status(&[])?.feature_level >= Level::BRANCHES.into() {
                 invocation.ask(&request)?;
             }
-            let lines = removals("would remove").unwrap_or_else(|| "would remove no backup".into());
+            let lines = removals("would remove")?.unwrap_or_else(|| "would remove no backup".into());
             let done = Done::of_cluster(format!("{}\n{lines}", plan.summary("would back up", "keep")));
             return invocation.print(&done, || done.text.clone());
         }
         // Before the change, because with --yes the plan begins to remove at once.
-        let lines = if looks { removals("the plan now removes") } else { None };
+        let lines = if looks { removals("the plan now removes")? } else { None };
         let mut done = invocation.ask(&request)?;
         done.text.extend(lines.map(|lines| format!("\n{lines}")));
         invocation.print(&done, || done.text.clone())
@@ -214,130 +198,4 @@ impl Change {
         }
         Ok(plan)
     }
-}
-
-/// The directories of a plan, each with the volumes that it would back up there.
-fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>> {
-    let to = &plan.settings.to;
-    let user = |volume: &String| status.services.iter().find(|service| service.volumes.contains(volume));
-    let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for VolumeView { name, labels, .. } in
-        status.volumes.iter().filter(|volume| volume.life.retired.is_none())
-    {
-        let service = || user(name).map(|service| &service.name);
-        let place = if plan.labels.is_empty() {
-            (plan.volumes.contains(name) || plan.service.is_some() && plan.service.as_ref() == service())
-                .then(|| to.clone())
-        } else {
-            let has_labels = plan.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
-            has_labels.then(|| format!("{to}/{}", service().unwrap_or(name)))
-        };
-        if let Some(place) = place
-            && !mirror_of(status, name).is_some_and(is_standby)
-        {
-            groups.entry(place).or_default().push(name.clone());
-        }
-    }
-    groups
-}
-
-/// The refusal of a target that a timer of another cluster backs up to. A timer leaves no mark, so the plan's mark
-/// would shut that timer out.
-fn foreign_timer(invocation: &Invocation, plan: &PlanSpec) -> Result<Option<Refusal>> {
-    let to = Path::new(&plan.settings.to);
-    if Directory::is_absent(to) || to.ancestors().take(2).any(backup_target::is_marked) {
-        return Ok(None);
-    }
-    let interrupt = &Interrupt::default();
-    let directory = Directory::for_reading(to, interrupt)?;
-    let status = invocation.status()?;
-    let mut images = directory.manifest().images.iter().filter(|image| image.kept);
-    let Some(site) = images.next_back().and_then(Image::site) else { return Ok(None) };
-    let names = Vec::from_iter(groups(plan, &status).into_values().flatten());
-    let evidence =
-        evidence::on_record(invocation, &status, &find_volumes(&status, &names)?, &directory, interrupt)?;
-    let is_stranger = |Evidence { record, .. }: &Evidence| {
-        record.site != site && record.mirror.is_none() && record.made.is_empty() && record.restored.is_none()
-    };
-    let text = format!(
-        "{} has the backups of another cluster; choose another directory, or add --replaced if this cluster \
-         replaces that one",
-        to.display()
-    );
-    Ok((!evidence.is_empty() && evidence.iter().all(is_stranger)).then(|| RefusalKind::Exists.with(text)))
-}
-
-/// Warnings about the backups at `place` that a plan for these `volumes` finds.
-fn warnings(status: &StatusView, volumes: &[String], place: &str) -> Vec<String> {
-    let Ok(directory) = Directory::for_reading(Path::new(place), &Interrupt::default()) else {
-        return Vec::new();
-    };
-    let volumes = Vec::from_iter(volumes.iter().filter_map(|name| status.volume(name)));
-    let mut others =
-        volumes.iter().flat_map(|volume| volume.targets()).filter(|target| target.place != place);
-    let older = others.find(|target| directory.manifest().is_behind(&target.holding)).map(|newer| {
-        format!(
-            "{place} IS AN OLDER COPY of {}, and lacks its later backups or pins. Repeat the pins, or keep that \
-             directory; no rule removes a backup until a day after `blkrepl backup check`",
-            newer.place
-        )
-    });
-    // The far site of a mirror removes its own backups.
-    let is_orphan = |image: &Image| {
-        volumes.iter().any(|it| {
-            it.name == image.volume && it.id != image.volume_id && mirror_of(status, &it.name).is_none()
-        })
-    };
-    let count = directory.listing().backups.iter().filter(|backup| backup.0.iter().any(is_orphan)).count();
-    let orphans = (count > 0).then(|| {
-        format!(
-            "NO RULE REMOVES {count} of the backups in {place}, because they are of an earlier volume with the same \
-             name; `blkrepl backup delete` does"
-        )
-    });
-    older.into_iter().chain(orphans).collect()
-}
-
-/// What the rule of a new or changed plan removes from its directories; `None` if nothing.
-fn removals(
-    invocation: &Invocation,
-    plan: &PlanSpec,
-    terms: &Terms,
-    removes: &'static str,
-) -> Option<String> {
-    let plan = plan.clone();
-    let terms = terms.clone();
-    let looked = in_time(invocation, move |invocation| {
-        let status = invocation.status()?;
-        let groups = groups(&plan, &status);
-        let mut lines = Vec::new();
-        for (place, volumes) in &groups {
-            let mut targets = status.volume(&volumes[0]).into_iter().flat_map(VolumeView::targets);
-            let has_backups = targets.any(|target| target.place == *place && target.holding.count > 0);
-            ensure!(
-                !has_backups || !Directory::is_absent(Path::new(place)),
-                "this node does not have {place}"
-            );
-            lines.extend(warnings(&status, volumes, place));
-            let text = preview(invocation, &status, volumes, Path::new(place), &terms, removes)?;
-            lines.extend(text.map(|text| if groups.len() > 1 { format!("{place}: {text}") } else { text }));
-        }
-        Ok((!lines.is_empty()).then(|| lines.join("\n")))
-    });
-    looked.unwrap_or_else(|why| {
-        Some(format!(
-            "it is not known here which backups the rule removes, because {why}; `blkrepl health` tells that"
-        ))
-    })
-}
-
-/// Looks at directories for a limited time. A share that hangs must not keep an operator from changing a plan.
-fn in_time<T: Send + 'static>(
-    invocation: &Invocation,
-    look: impl FnOnce(&Invocation) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let (answer, answered) = mpsc::channel();
-    let socket = invocation.socket.clone();
-    std::thread::Builder::new().spawn(move || answer.send(look(&Invocation::new(socket, false))).is_ok())?;
-    answered.recv_timeout(LOOK_TIMEOUT).unwrap_or_else(|_| Err(anyhow!("the directory does not answer")))
 }

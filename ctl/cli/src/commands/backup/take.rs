@@ -11,8 +11,9 @@ use blkrepl_api::size::parse_rate;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::interval;
 use blkrepl_api::when;
-use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_api::{Refusal, RefusalKind, StatusView};
 use blkrepl_backup::{Backup, Directory, Format, Image, Options, Owner, Surroundings, Survey, Terms, Wish};
+use blkrepl_disks::backup_target;
 use blkrepl_host::args::any_path;
 use blkrepl_host::console;
 use blkrepl_host::remote_place::check_local;
@@ -43,8 +44,8 @@ pub(super) struct TakeArgs {
     /// Let a changed --keep remove backups at once.
     #[arg(long, short, requires = "keep")]
     yes: bool,
-    /// Only say which of the present backups --keep removes. Make no backup.
-    #[arg(long, requires = "keep")]
+    /// Only check the volumes and the directory, and say which of the present backups --keep removes. Make no backup.
+    #[arg(long)]
     dry_run: bool,
     /// Write a full image, which rests on no earlier backup.
     #[arg(long)]
@@ -174,11 +175,8 @@ impl TakeArgs {
             every_s: self.every,
             has_plan: record.has_plan(),
         });
-        if let Some(terms) = &terms
-            && self.dry_run
-        {
-            let text = preview(invocation, &status, names, to, terms, "would remove")?;
-            return skip(text.unwrap_or_else(|| "would remove none of the present backups".into()));
+        if self.dry_run {
+            return skip(self.rehearse(invocation, &status, names, to, &record, terms.as_ref())?);
         }
         let failed = |error: anyhow::Error| {
             record.failure(&error, self.every);
@@ -251,6 +249,31 @@ impl TakeArgs {
         pruned.map(|()| {
             self.every.is_some() && recent.is_none() && record::is_check_due(&directory, CHECK_INTERVAL_S)
         })
+    }
+
+    /// Fails where the backup would before it writes, and else says what its rule would remove.
+    fn rehearse(
+        &self,
+        invocation: &Invocation,
+        status: &StatusView,
+        names: &[String],
+        to: &Path,
+        record: &Record<'_>,
+        terms: Option<&Terms>,
+    ) -> Result<String> {
+        check_local(to).map_err(|remote| Refusal::invalid(remote.to_string()))?;
+        find_volumes(status, names)?;
+        record.check_own()?;
+        record.check_there(self.every.is_some())?;
+        backup_target::try_claim(Path::new(&record::place(to)))?;
+        let mut removals = None;
+        if let Some(terms) = terms
+            && !Directory::is_absent(to)
+        {
+            let mut directory = Directory::for_reading(to, &Interrupt::default())?;
+            removals = preview(invocation, status, names, &mut directory, terms, "would remove")?;
+        }
+        Ok(removals.unwrap_or_else(|| "would remove none of the present backups".into()))
     }
 
     /// Keeps two scripts with different rules apart. With `--yes`, the operator means to have only this rule.
