@@ -68,6 +68,16 @@ fn backups_of(state: &ClusterState, volume: &VolumeRecord) -> Guards {
     guards
 }
 
+/// The backups and the schedule of a volume, which it should have without its partners, too.
+fn kept_alone(state: &ClusterState, volume: &VolumeRecord) -> Guards {
+    let mut guards = state.guards(volume);
+    guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups | Guard::Schedule));
+    if let Some(Had { former: Some(Former::Schedule { with, .. }), .. }) = guards.get_mut(&Guard::Schedule) {
+        with.clear();
+    }
+    guards
+}
+
 /// Follows a change of the services, which were `earlier`. Returns true if a service has other volumes now.
 pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<String, Service>) -> bool {
     let volumes = |service: Option<&Service>| {
@@ -92,6 +102,13 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
             && with.extract_if(.., |name| old.contains(name) && !new.contains(name)).count() > 0
         {
             with.extend(new.difference(&old).cloned());
+        }
+        // The plans and schedules of a service drop the volumes that it gives up, unless it has none left.
+        if !new.is_empty() && new.len() < old.len() {
+            let left = old.difference(&new).filter_map(|name| state.volume_by_name(name));
+            for (id, guards) in Vec::from_iter(left.map(|volume| (volume.id, kept_alone(state, volume)))) {
+                state.protection.expect(id, guards);
+            }
         }
         let added = new.difference(&old).filter_map(|name| Some(state.volume_by_name(name)?.id));
         for id in Vec::from_iter(added) {

@@ -36,6 +36,12 @@ fn half_a_service_is_a_finding_and_protection_follows_the_service() {
         ensure!(items(&cluster.must("snapshot schedule")?[0]["volumes"]).len() == 3);
         let again = shell(cluster, "n1", top, "blkrepl export | blkrepl apply - --delete")?.ok()?.stdout;
         ensure!(again.contains("Nothing to change"), "{again}");
+
+        cluster.must("backup plan all --off")?;
+        describe_shop(cluster, "update", &["vol0", "wal"])?;
+        let lost = findings(cluster, &["protection_lost"])?.remove(0);
+        let advice = text(&lost["advice"]);
+        ensure!(advice.contains("backup plan logs ") && advice.contains("schedule logs --keep"), "{lost}");
         Ok(())
     });
 }
