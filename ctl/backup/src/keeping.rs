@@ -142,8 +142,10 @@ impl<'m> Pool<'m> {
     /// So the way back from a longer rule has a grace like any other change.
     fn longer_rule(&self, recorded: &Rule, keep: Option<&Retention>, now: u64) -> Option<Rule> {
         let next = recorded.next.as_ref().filter(|next| keep != Some(&next.keep))?;
-        let formerly = self.kept(recorded.keep.as_ref(), now);
-        let kept = self.kept(Some(&next.keep), now);
+        // A rival branch is spared under both rules, but only until the fork ends.
+        let kept = |keep| if self.is_settled { self.kept(keep, now) } else { self.chosen(keep, now) };
+        let formerly = kept(recorded.keep.as_ref());
+        let kept = kept(Some(&next.keep));
         (kept.len() > formerly.len() && kept.is_superset(&formerly)).then(|| Rule {
             keep: Some(next.keep.clone()),
             since: next.since,
@@ -152,10 +154,17 @@ impl<'m> Pool<'m> {
         })
     }
 
-    /// A backup of a closed branch, or one that lacks a volume or is damaged, takes the place of no better one.
     fn kept(&self, keep: Option<&Retention>, now: u64) -> BTreeSet<PointId> {
+        let mut kept = self.chosen(keep, now);
+        kept.extend(&self.spared);
+        kept
+    }
+
+    /// What a rule keeps by itself. A backup of a closed branch, or one that lacks a volume or is damaged, takes the
+    /// place of no better one.
+    fn chosen(&self, keep: Option<&Retention>, now: u64) -> BTreeSet<PointId> {
         let Some(keep) = keep else { return self.all.iter().map(|backup| backup.id()).collect() };
-        let mut kept = self.spared.clone();
+        let mut kept = BTreeSet::new();
         let mut last = None;
         for backups in [&self.all, &self.live, &self.whole] {
             // Each list is a part of the one before.

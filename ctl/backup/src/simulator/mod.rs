@@ -168,6 +168,32 @@ fn a_rule_that_is_set_back_within_a_day_of_a_longer_one_has_a_grace() {
     assert_eq!(backups_after("1x1d", 25), (2, false));
 }
 
+#[test]
+fn the_shorter_rule_of_a_machine_that_has_gone_back_has_a_grace_after_the_fork() {
+    fn work(world: &mut World, hours: u64) {
+        for _ in 0..hours {
+            world.now += world::HOUR;
+            assert_eq!(world.turn(0, None), Ok(()));
+        }
+    }
+    let mut world = World::new(2);
+    world.machines[0].plan.every_s = Some(world::HOUR);
+    world.machines[0].plan.keep = "1x1d".parse().ok();
+    work(&mut world, 1);
+    let image = world.machines[0].clone();
+    world.machines[0].plan.keep = "24x1h".parse().ok();
+    work(&mut world, 4);
+    let before = Vec::from_iter(world.listing().backups.iter().map(|backup| backup.id()));
+    let newest = world.target.manifest.images.last().unwrap().clone();
+    world.machines[0] = image;
+    work(&mut world, 1);
+    world.restore(0, &newest, false);
+    work(&mut world, 1);
+    let after = Vec::from_iter(world.listing().backups.iter().map(|backup| backup.id()));
+    assert!(before.len() == 5 && before.iter().all(|id| after.contains(id)), "{before:?} became {after:?}");
+    assert!(world.machines[0].record.holding.removal.is_some());
+}
+
 /// They have found a restore that outlasted `mirror follow`, and good health while all branches were closed. They have
 /// also found branches that went on after the mirror had overwritten their volume, or after a restore and a switch,
 /// and the advice to choose a backup of an earlier release.
