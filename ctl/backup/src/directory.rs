@@ -326,6 +326,13 @@ impl Directory {
 
     /// Notes that a check has ended at the time `now`.
     pub fn note_check(&self, now: u64) -> Result<()> {
+        // On a full disk, the room of the manifest's copy is all that lets a backup be deleted.
+        let has = |name| self.path.join(name).exists();
+        ensure!(
+            self.manifest.is_old() || self.is_rebuilt || has(COPY) || has(CHECKED),
+            "the check is not noted while {} is missing, as on a full disk; free some space there",
+            self.shown(COPY)
+        );
         self.replace(CHECKED, &format!("{now}\n"), true)
     }
 

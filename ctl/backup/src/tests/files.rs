@@ -153,6 +153,13 @@ fn a_pin_a_check_and_a_backup_by_root_leave_the_files_to_their_owner() {
 }
 
 #[test]
+fn a_check_leaves_the_room_of_the_manifests_copy() {
+    let Some((_top, rig)) = with_backups("backup_last_room", Format::Third) else { return };
+    fs::remove_file(rig.path.join("manifest-copy.json")).unwrap();
+    assert!(rig.read().note_check(1).is_err() && !rig.path.join("last-check").exists());
+}
+
+#[test]
 fn a_symbolic_link_in_place_of_a_new_file_is_not_followed() {
     let Some((top, rig)) = with_backups("backup_link", Format::Third) else { return };
     let other = top.path().join("other");
