@@ -143,6 +143,8 @@ fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
         json(command(cluster, "n1", &top.join("target"), "backup plan vol0 --to DIR --every 366d"))?;
         findings(cluster, &[])?;
         let told = |script| anyhow::Ok(shell(cluster, "n1", top, script)?.ok()?.stderr);
+        told("blkrepl backup vol0 --to vol0 && test ! -e vol0")?;
+        ensure!(listed(&top.join("target"))?.len() == 2, "the plan's directory lacks the backup");
         let copy = told("cp -a target vol0 && blkrepl backup list vol0")?;
         ensure!(copy.contains("not the plan vol0"), "{copy}");
         let spelled = told("blkrepl backup list ./vol0")?;

@@ -22,6 +22,7 @@ use blkrepl_transfer::retold;
 use clap::Args;
 
 use super::job::{Job, Taken, find_volumes, preview};
+use super::named;
 use super::plan::Keep;
 use super::record::{self, Record};
 use crate::run::Invocation;
@@ -32,7 +33,7 @@ pub(super) struct TakeArgs {
     /// The volumes, separated by commas. They are backed up at one instant.
     #[arg(required = true, value_parser = parse_volumes)]
     volumes: Option<Names>,
-    /// The directory of the backups. It is made if the directory above it exists.
+    /// The directory of the backups, or the name of a plan. The directory is made if the one above it exists.
     #[arg(long, required = true, value_name = "DIR", value_parser = any_path())]
     to: Option<PathBuf>,
     /// Which backups to keep, such as 7x1d,4x1w: the first one of each of the last 7 days and 4 weeks that have one,
@@ -102,6 +103,9 @@ impl TakeArgs {
             .as_ref()
             .zip(self.to.as_ref())
             .context("name the volumes, and the directory with --to")?;
+        // A directory that exists comes before a plan of its name, as in earlier releases.
+        let to =
+            &if to.is_relative() && !to.exists() { named::one(invocation, to, names)? } else { to.clone() };
         self.warn_of_minutes();
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
         if !self.once(invocation, names, to, interrupt, true)? {
