@@ -135,18 +135,28 @@ impl Recovery {
             }
         }
         let lost = if volumes.iter().any(|volume| needs_backup(status, volume)) { " --lost" } else { "" };
+        let standby = mirror_of(status, &volumes[0].name).filter(|mirror| is_standby(mirror));
         let restore = |place: &str, time| {
             let names = match kind {
                 "service" => Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(","),
                 _ => groups.backed_up_with(volumes[0], place, time),
             };
-            restore_command(place, &names, time) + " --exactly --in-place" + lost
+            let command = restore_command(place, &names, time);
+            // Only the source of a mirror overwrites its volumes.
+            if standby.is_some() {
+                return format!("{command} --exactly --as {}-restored", names.replace(',', "-restored,"));
+            }
+            command + " --exactly --in-place" + lost
         };
         points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target, restore)));
         points.extend(mirrored(status, volumes));
         points.sort_by_key(|point| Reverse(point.time));
         let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
-        let data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
+        let mut data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
+        let needs_primary = ruined.is_some_and(|point| point.command.ends_with("--in-place"));
+        if needs_primary && volumes.iter().any(|volume| !volume.serving) {
+            data_ruined.text += "; have it served first";
+        }
         let far = points.iter().find(|point| point.is_elsewhere).cloned().map(|point| match point.kind {
             Keeper::Backup => {
                 RestorePoint { command: format!("blkrepl restore --from {}", quoted(&point.name)), ..point }
@@ -161,7 +171,6 @@ impl Recovery {
         if far.is_some_and(|point| point.kind == Keeper::Backup) {
             site_lost.text += ", if that storage outlives the site";
         }
-        let standby = mirror_of(status, &volumes[0].name).filter(|mirror| is_standby(mirror));
         if let Some(mirror) = standby {
             let text = format!("the source of mirror {} has the data", mirror.name);
             site_lost = Answer { level: Severity::Good, cell: "the source has it".into(), text, point: None };
@@ -401,6 +410,19 @@ mod tests {
             "{} | {} | {} | {}",
             one.is_unprotected, one.node_dies.cell, one.data_ruined.cell, one.site_lost.cell
         )
+    }
+
+    #[test]
+    fn a_restore_is_advised_as_it_can_succeed() {
+        let mut status = samples::with(None);
+        protect(&mut status.volumes[0]);
+        status.volumes[0].snapshots = None;
+        let ruined = |status: &StatusView| Recovery::of_volume(status, "v00").unwrap().data_ruined;
+        assert!(!ruined(&status).text.contains("served"));
+        status.volumes[0].serving = false;
+        assert!(ruined(&status).text.ends_with("have it served first"));
+        status.mirrors.push(mirror(MirrorRole::Standby, Some(45)));
+        assert!(ruined(&status).point.unwrap().command.ends_with("--exactly --as v00-restored"));
     }
 
     #[test]

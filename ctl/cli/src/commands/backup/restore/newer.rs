@@ -73,7 +73,14 @@ impl RestoreArgs {
         for known in volume.flat_map(|volume| volume.targets()) {
             let path = Path::new(&known.place);
             let is_beside = |target| [Some(target), Path::new(&here).parent()].contains(&path.parent());
-            let place = if known.place == here || path == directory.path() {
+            let is_here = known.place == here || path == directory.path();
+            let is_another =
+                known.holding.directory.as_ref().is_some_and(|id| *id != directory.manifest().id);
+            let place = if is_here && is_another {
+                // Each node has its own directory at this path, or disks take turns there.
+                let nodes = Vec::from_iter(known.seen_by.iter().map(|node| format!(", seen by {node}")));
+                Place::Elsewhere(format!("another directory at {}{}", known.place, nodes.concat()))
+            } else if is_here {
                 // A backup may have ended since the directory was read.
                 let has_gone_back =
                     directory.manifest().is_behind(&known.holding) && directory.check_current().is_ok();
