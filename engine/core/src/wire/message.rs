@@ -26,6 +26,10 @@ pub const REPAIR: u64 = 1 << 63;
 /// also sends content that fails its own checksum [C5].
 pub const UNCHECKED: u64 = 1 << 62;
 
+/// Set in the request number of a [`PeerMsg::Compare`] that verifies. A receiver that cannot read the blocks answers
+/// with a [`PeerMsg::ReadReply`] without content. A version that does not know this flag says that all blocks differ.
+pub const VERIFYING: u64 = 1 << 61;
+
 /// 128-bit hash of one block's content (BLAKE3 cut to 16 bytes).
 pub type BlockHash = [u8; BLOCK_HASH_LEN];
 

@@ -32,7 +32,7 @@ pub use hello::{
 pub use kind::{FAILED_REASON_MAX, FrameKind};
 pub use message::{
     BLOCK_HASH_LEN, BaseContent, BlockHash, BufId, InconsistentMark, PAYLOAD_BYTES_MAX, Payload, PeerMsg,
-    PeerReport, REPAIR, Run, RunsKind, STOPPING, SessionId, UNCHECKED, WriteSeq,
+    PeerReport, REPAIR, Run, RunsKind, STOPPING, SessionId, UNCHECKED, VERIFYING, WriteSeq,
 };
 pub use refusal::SessionRefusal;
 pub use signal::{CARRIED_LEN_MAX, SIGNAL_LEN, SIGNAL_MAGIC, Signal};

@@ -27,7 +27,7 @@ use crate::mutation::{Mutation, mutated};
 use crate::rising_map::RisingMap;
 use crate::types::{BlockRange, BlockSums, LogIndex, Reign, STORE_START, SlotSet, Sum};
 use crate::wire::{
-    BlockHash, Payload, PeerMsg, REPAIR, RunsKind, SessionId, UNCHECKED, VERSION_WITH_ACK_RUNS,
+    BlockHash, Payload, PeerMsg, REPAIR, RunsKind, SessionId, UNCHECKED, VERIFYING, VERSION_WITH_ACK_RUNS,
     VERSION_WITH_STABLE_ACKS, WriteSeq,
 };
 
@@ -322,6 +322,9 @@ impl Secondary {
                     return Ok(());
                 }
                 PeerMsg::CopyAck { reign, id }
+            }
+            IncomingWork::Compare { id, .. } if id & VERIFYING != 0 && result.is_err() => {
+                PeerMsg::ReadReply { reign, id, payload: None }
             }
             IncomingWork::Compare { id, hashes } => {
                 // Blocks that cannot be read here are reported as different, so that the primary sends a good copy.

@@ -22,6 +22,8 @@ pub(in crate::replica) struct TestDisk {
     pub(in crate::replica) bad: Vec<u64>,
     /// Writing the blocks in `bad` does not make them readable.
     pub(in crate::replica) bad_for_good: bool,
+    /// Reads of several blocks for their hashes fail, as if each were merged with the read of a bad sector.
+    pub(in crate::replica) merges_badly: bool,
     pub(in crate::replica) write_error: bool,
     pub(in crate::replica) flush_error: bool,
     pub(in crate::replica) meta_error: bool,
@@ -44,6 +46,7 @@ impl TestDisk {
             stable_sums: Vec::new(),
             bad: Vec::new(),
             bad_for_good: false,
+            merges_badly: false,
             write_error: false,
             flush_error: false,
             meta_error: false,

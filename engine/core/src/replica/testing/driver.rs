@@ -87,7 +87,8 @@ impl World {
         let n = self.nodes.get_mut(&id).unwrap();
         match op {
             DiskOp::Read { blocks, digest } => {
-                if blocks.iter().any(|b| n.disk.bad.contains(&b.0)) {
+                let is_merged = n.disk.merges_badly && blocks.count > 1 && *digest == Digest::Hashes;
+                if is_merged || blocks.iter().any(|b| n.disk.bad.contains(&b.0)) {
                     return Err(DiskErrorKind::Io);
                 }
                 let at = usize::try_from(blocks.start.0).unwrap();

@@ -108,6 +108,14 @@ fn verify_tells_unreadable_blocks_from_their_neighbours_and_repairs_them() {
     world.converge();
 }
 
+#[test]
+fn verify_takes_no_failed_read_for_a_difference_although_the_next_read_succeeds() {
+    let mut world = filled(2, 1);
+    world.nodes.get_mut(&node(2)).unwrap().disk.merges_badly = true;
+    plant(&mut world, 2, 71, ROTTEN);
+    assert_eq!(verify(&mut world, false), found(2, [71], Flaw::Differs, false));
+}
+
 fn data(world: &World) -> Vec<Vec<u64>> {
     world.nodes.values().map(|n| n.disk.data.clone()).collect()
 }

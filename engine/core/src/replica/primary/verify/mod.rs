@@ -9,8 +9,9 @@
 //! both sides are compared as of the same write, no copy overtakes a write [R21], and no client waits for a member's
 //! answer. This order holds only within one session, so a pass ends when a session or the in-sync set changes.
 //!
-//! A member reports all blocks of a comparison as different if it cannot read one of them. So such an answer is
-//! checked: the member is also asked for the content, and if it cannot read the range, for each block separately.
+//! If a member cannot read a range, each block is compared separately: the kernel merges neighbouring reads, so a bad
+//! sector also fails the reads of intact ranges. A member of an earlier release answers a failed read by "all blocks
+//! differ". So that answer is checked: the member is also asked for the content.
 //!
 //! A repair copies, flushes and compares again. Only blocks that are equal after that count as repaired. Its copies are
 //! marked as repairs and set no intent bit, so a failover cannot reverse their direction (`secondary/mod.rs`).
@@ -42,7 +43,7 @@ use crate::replica::local::ids::ChunkId;
 use crate::replica::local::range_lock::LockId;
 use crate::replica::walker::{Pace, Ranges, Walker, lock_chunk};
 use crate::types::{BlockRange, BlockSums, Nanos, NodeId, STORE_START};
-use crate::wire::{BLOCK_HASH_LEN, BlockHash, Payload, PeerMsg, REPAIR, SessionId};
+use crate::wire::{BLOCK_HASH_LEN, BlockHash, Payload, PeerMsg, REPAIR, SessionId, VERIFYING};
 
 /// A pass begins no new pieces once it has run for this long.
 const PASS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -396,7 +397,12 @@ impl Primary {
     ) {
         let members = self.pass().map(|pass| pass.members.clone()).unwrap_or_default();
         for (node, session) in members.into_iter().filter(|(node, _)| only.is_none_or(|one| one == *node)) {
-            let request = local.request_id() | if what == VerifyQuery::Copy { REPAIR } else { 0 };
+            let flag = match what {
+                VerifyQuery::Compare => VERIFYING,
+                VerifyQuery::Copy => REPAIR,
+                VerifyQuery::Probe | VerifyQuery::Ballot | VerifyQuery::Flush => 0,
+            };
+            let request = local.request_id() | flag;
             if let Some(doing) = self.doing(piece) {
                 doing.open.insert(request, (node, what));
             }
@@ -409,6 +415,7 @@ impl Primary {
         let Some(pass) = self.pass() else { return false };
         let (request, what) = match msg {
             PeerMsg::CompareResult { id, .. } => (id, VerifyQuery::Compare),
+            PeerMsg::ReadReply { id, payload: None, .. } if id & VERIFYING != 0 => (id, VerifyQuery::Compare),
             PeerMsg::ReadReply { id, .. } | PeerMsg::SumsReply { id, .. } => (id, VerifyQuery::Probe),
             PeerMsg::CopyAck { id, .. } => (id, VerifyQuery::Copy),
             PeerMsg::FlushAck { id, .. } => (id, VerifyQuery::Flush),
@@ -432,6 +439,13 @@ impl Primary {
                         Some("a replica has answered for other blocks than it was asked for"),
                     );
                 }
+            }
+            (PeerMsg::ReadReply { .. }, VerifyStep::Compare { blocks, .. } | VerifyStep::Vote(blocks))
+                if what == VerifyQuery::Compare =>
+            {
+                // The member has confirmed none of the blocks, so none gets its sum from this comparison [C12].
+                doing.differ.insert(node, blocks.iter().map(|_| true).collect());
+                doing.unreadable.push(node);
             }
             (PeerMsg::SumsReply { sums, .. }, _) if sums.is_empty() => doing.unreadable.push(node),
             (PeerMsg::SumsReply { sums, .. }, _) => _ = doing.checks.insert(node, sums.clone()),
