@@ -297,6 +297,18 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_that_leaves_the_mirror_with_its_service_lacks_the_mirror_until_it_returns() {
+        let mut c = following();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        c.must(begin(&c, 1, Some(5), 1));
+        c.must(step(&c, Step::Outlined(Some(c.state.outline(shop(&c))))));
+        move_service(&mut c, "new");
+        assert_eq!(Vec::from_iter(c.state.protection.lost.keys()), [&VOL]);
+        move_service(&mut c, "vol0");
+        assert_eq!(Vec::from_iter(c.state.protection.lost.keys()), [&NEW]);
+    }
+
+    #[test]
     fn an_outline_lacks_the_mark_of_a_plan_for_another_mirror() {
         let mut c = following();
         c.must(ClusterOp::RaiseLevel(Level::BRANCHES));

@@ -70,12 +70,11 @@ fn backups_of(state: &ClusterState, volume: &VolumeRecord) -> Guards {
 
 /// The backups and the schedule of a volume, which it should have without its partners, too.
 fn kept_alone(state: &ClusterState, volume: &VolumeRecord) -> Guards {
-    let mut guards = state.guards(volume);
-    guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups | Guard::Schedule));
-    if let Some(Had { former: Some(Former::Schedule { with, .. }), .. }) = guards.get_mut(&Guard::Schedule) {
+    let mut schedule = state.guards(volume).remove_entry(&Guard::Schedule);
+    if let Some((_, Had { former: Some(Former::Schedule { with, .. }), .. })) = &mut schedule {
         with.clear();
     }
-    guards
+    backups_of(state, volume).into_iter().chain(schedule).collect()
 }
 
 /// Follows a change of the services, which were `earlier`. Returns true if a service has other volumes now.
@@ -94,8 +93,10 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
         has_changed = true;
         let place = Place::Service(name.clone());
         let mut guards = state.protection.fill(&place);
-        let left = old.difference(&new).filter_map(|name| state.volume_by_name(name));
-        guards.extend(left.flat_map(|volume| state.bequest(volume)));
+        let id = |name: &String| Some(state.volume_by_name(name)?.id);
+        let left = Vec::from_iter(old.difference(&new).filter_map(id));
+        let added = Vec::from_iter(new.difference(&old).filter_map(id));
+        guards.extend(left.iter().flat_map(|id| state.bequest(&state.volumes[id])));
         // The service's new volumes stand in for those that it has left, also as the partners in a schedule.
         if let Some(Had { former: Some(Former::Schedule { with, .. }), .. }) =
             guards.get_mut(&Guard::Schedule)
@@ -104,14 +105,13 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
             with.extend(new.difference(&old).cloned());
         }
         // The plans and schedules of a service drop the volumes that it gives up, unless it has none left.
-        if !new.is_empty() && new.len() < old.len() {
-            let left = old.difference(&new).filter_map(|name| state.volume_by_name(name));
-            for (id, guards) in Vec::from_iter(left.map(|volume| (volume.id, kept_alone(state, volume)))) {
+        if !new.is_empty() && !state.are_replaced(&left, &added) {
+            for id in left {
+                let guards = kept_alone(state, &state.volumes[&id]);
                 state.protection.expect(id, guards);
             }
         }
-        let added = new.difference(&old).filter_map(|name| Some(state.volume_by_name(name)?.id));
-        for id in Vec::from_iter(added) {
+        for id in added {
             state.protection.expect(id, guards.clone());
         }
         if new.is_empty() {
@@ -171,7 +171,8 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
-    use crate::service::VolumeUse;
+    use crate::service::{ServiceOp, ServiceSpec, VolumeUse};
+    use crate::state::fill::Fill;
     use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
     use crate::state::plans::PlanOp;
 
@@ -251,6 +252,33 @@ mod tests {
         }
         c.must(plan("c", COPY));
         assert_eq!(lost(&c), [(COPY, "backups by several plans (a, b)".into()), (COPY, "b".into())]);
+    }
+
+    #[test]
+    fn a_volume_that_its_service_gives_up_lacks_the_plan_unless_a_copy_replaces_it() {
+        let spec = |name: &str| {
+            let volumes = vec![VolumeUse { name: name.into(), ..Default::default() }];
+            Box::new(ServiceSpec { volumes, ..Default::default() })
+        };
+        for is_copy in [false, true] {
+            let mut c = cluster();
+            c.state.volumes.get_mut(&COPY).unwrap().fill = is_copy.then(|| Fill {
+                source: blkrepl_snapshots::PointId(1),
+                what: "a backup".into(),
+                is_finished: true,
+                before: None,
+                job: None,
+            });
+            c.must(ClusterOp::Service(ServiceOp::Create {
+                name: "shop".into(),
+                spec: spec("vol0"),
+                enabled: false,
+            }));
+            c.state.plans.by_name.get_mut("a").unwrap().service = Some("shop".into());
+            c.must(ClusterOp::Service(ServiceOp::Update { name: "shop".into(), spec: spec("copy") }));
+            assert_eq!(c.state.plans.by_name["a"].volumes, [COPY]);
+            assert_eq!(lost(&c), Vec::from_iter((!is_copy).then(|| (VOL, "the backup plan a to /a".into()))));
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use super::labels::Labels;
 use super::plan_settings::PlanSettings;
 use super::services::record::short_line;
 use super::{ClusterState, VolumeRecord};
+use crate::level::Level;
 use crate::listing::listed;
 use crate::shared::Shared;
 
@@ -222,6 +223,26 @@ impl ClusterState {
             guards.clear();
         }
         guards
+    }
+
+    /// True if a service has got a restored or cloned copy for each volume that has `left` it. Any other `added` volume
+    /// has other data, so the volumes that have left still need their protection.
+    pub(crate) fn are_replaced(&self, left: &[VolumeId], added: &[VolumeId]) -> bool {
+        let fills = added.iter().filter_map(|id| self.volumes.get(id)?.fill.as_ref());
+        fills.filter(|fill| fill.before.is_none()).count() >= left.len()
+    }
+
+    /// A mirror has followed its service from the `old` volumes to the `new` ones.
+    pub(crate) fn miss_mirror(&mut self, name: &str, old: &[VolumeId], new: &[VolumeId]) {
+        let lacking = |all: &[VolumeId], others: &[VolumeId]| {
+            Vec::from_iter(all.iter().copied().filter(|id| !others.contains(id)))
+        };
+        let left = lacking(old, new);
+        if self.level >= Level::BRANCHES && !self.are_replaced(&left, &lacking(new, old)) {
+            for id in left {
+                self.protection.expect(id, [(Guard::Mirror, format!("the mirror {name}").into())].into());
+            }
+        }
     }
 
     /// Forgets each loss that was made good, or whose volume is gone.

@@ -167,6 +167,9 @@ impl ClusterState {
         for name in Vec::from_iter(self.mirrors.keys().cloned()) {
             let old = &self.mirrors[&name];
             let mut mirror = self.with_volumes_of_service(&name, old).unwrap_or_else(|| old.clone());
+            if mirror.volumes != old.volumes {
+                self.miss_mirror(&name, &old.volumes.clone(), &mirror.volumes);
+            }
             if mirror.role.is_standby() {
                 (mirror.roster.follows, mirror.roster.served) = Default::default();
             } else if mirror.role.keeps_writers() {
