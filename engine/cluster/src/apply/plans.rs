@@ -140,6 +140,22 @@ mod tests {
     }
 
     #[test]
+    fn a_plan_by_label_keeps_a_service_apart_from_a_volume_of_its_name() {
+        let mut c = cluster();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        describe(&mut c, &["vol0"]);
+        let labels = labels::Labels::from([("tier".into(), "gold".into())]);
+        let plan = BackupPlan { labels: labels.clone(), volumes: Vec::new(), ..plan("/a") };
+        let places = |c: &Cluster| Vec::from_iter(c.state.planned_groups(&plan).into_keys());
+        let other = c.state.volumes.get_mut(&WAL).unwrap();
+        other.name = "shop".into();
+        other.labels = labels.clone();
+        assert_eq!(places(&c), ["/a/shop"]);
+        c.state.volumes.get_mut(&VOL).unwrap().labels = labels;
+        assert_eq!(places(&c), ["/a/shop", "/a/shop@volume"]);
+    }
+
+    #[test]
     fn a_plan_and_a_schedule_follow_their_service_and_outlast_it() {
         let mut c = cluster();
         describe(&mut c, &["vol0"]);

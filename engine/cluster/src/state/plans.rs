@@ -12,6 +12,7 @@ use super::plan_settings::DAY;
 pub use super::plan_settings::{PlanSettings, backup_interval};
 use super::services::every_node::base_name;
 use super::{ClusterState, RATE_MIN, VolumeRecord};
+use crate::level::Level;
 use crate::refused::Mistake;
 use crate::shared::Shared;
 
@@ -112,6 +113,12 @@ impl PlanSettings {
     }
 }
 
+/// The name of a volume's directory, if a service of other volumes has the volume's name. No name has an `@`.
+#[must_use]
+pub fn beside_namesake(volume: &str) -> String {
+    format!("{volume}@volume")
+}
+
 impl ClusterState {
     /// The directory to which a plan backs a volume up; `None` if it does not cover the volume. A plan with labels
     /// gives each service, and each other volume, a directory of its own.
@@ -121,11 +128,23 @@ impl ClusterState {
         if plan.labels.is_empty() {
             return plan.volumes.contains(&volume.id).then(|| plan.settings.to.clone());
         }
-        plan.labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)).then(|| {
+        let is_covered = |volume: &VolumeRecord| {
+            plan.labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value))
+        };
+        let has_namesake = || {
+            let service = self.services.named(&volume.name);
+            service.is_some_and(|(_, service)| self.volumes_of(service).any(is_covered))
+        };
+        is_covered(volume).then(|| {
             let mut services = self.services.by_name.iter();
             let user = services
                 .find(|(_, service)| service.spec.volumes.iter().any(|used| used.name == volume.name));
-            format!("{}/{}", plan.settings.to, user.map_or(&*volume.name, |(name, _)| base_name(name)))
+            let name = match user {
+                Some((service, _)) => base_name(service).into(),
+                None if self.level >= Level::BRANCHES && has_namesake() => beside_namesake(&volume.name),
+                None => volume.name.clone(),
+            };
+            format!("{}/{name}", plan.settings.to)
         })
     }
 

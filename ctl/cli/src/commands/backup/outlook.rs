@@ -12,6 +12,8 @@ use blkrepl_api::health::{is_standby, mirror_of};
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView};
 use blkrepl_backup::{Directory, Evidence, Image, Terms};
+use blkrepl_cluster::Level;
+use blkrepl_cluster::state::plans::beside_namesake;
 use blkrepl_disks::backup_target;
 use blkrepl_host::signals::Interrupt;
 
@@ -59,17 +61,25 @@ pub(super) fn of(
 fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>> {
     let to = &plan.settings.to;
     let user = |volume: &String| status.services.iter().find(|service| service.volumes.contains(volume));
+    let has_labels =
+        |volume: &VolumeView| plan.labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value));
+    let has_namesake = |name: &String| {
+        let used = status.services.iter().filter(|it| it.name == *name).flat_map(|it| &it.volumes);
+        status.feature_level >= Level::BRANCHES.into()
+            && used.filter_map(|it| status.volume(it)).any(has_labels)
+    };
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for VolumeView { name, labels, .. } in
-        status.volumes.iter().filter(|volume| volume.life.retired.is_none())
-    {
+    for volume in status.volumes.iter().filter(|volume| volume.life.retired.is_none()) {
+        let name = &volume.name;
         let service = || user(name).map(|service| &service.name);
         let place = if plan.labels.is_empty() {
             (plan.volumes.contains(name) || plan.service.is_some() && plan.service.as_ref() == service())
                 .then(|| to.clone())
         } else {
-            let has_labels = plan.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
-            has_labels.then(|| format!("{to}/{}", service().unwrap_or(name)))
+            has_labels(volume).then(|| match service() {
+                None if has_namesake(name) => format!("{to}/{}", beside_namesake(name)),
+                service => format!("{to}/{}", service.unwrap_or(name)),
+            })
         };
         if let Some(place) = place {
             groups.entry(place).or_default().push(name.clone());
@@ -90,7 +100,8 @@ fn foreign_timer(invocation: &Invocation, status: &StatusView, plan: &PlanSpec) 
     groups.insert(to.clone(), all);
     let interrupt = &Interrupt::default();
     for (place, names) in groups.iter().filter(|(place, _)| !Directory::is_absent(Path::new(place))) {
-        let directory = Directory::for_reading(Path::new(place), interrupt)?;
+        // The plan's first turn says why a directory cannot be read.
+        let Ok(directory) = Directory::for_reading(Path::new(place), interrupt) else { continue };
         let newest = directory.manifest().images.iter().rfind(|image| image.kept);
         let Some(site) = newest.and_then(Image::site).filter(|site| Some(*site) != status.cluster.as_deref())
         else {
