@@ -289,21 +289,17 @@ impl Directory {
 
     /// The volumes that have an image at `path`, by the names of the files. This is cheaper than reading the manifest.
     pub fn volumes_in(path: &Path) -> BTreeSet<String> {
-        let images = names_in(path).into_iter().filter(|name| name.ends_with(IMAGE_ENDING));
-        images.filter_map(|name| Some(name.split_once('@')?.0.to_owned())).collect()
+        newest_files(path).into_keys().collect()
     }
 
     /// Whether the directory at `path` may have backups of the volumes of these images, under any name. This is cheaper
     /// than reading the manifest.
     pub fn may_have(path: &Path, images: &[&Image]) -> Result<bool> {
         fs::read_dir(path)?;
-        // The names of a volume's files are in the order of their times.
-        let files = names_in(path).into_iter().filter(|name| name.ends_with(IMAGE_ENDING));
-        let newest =
-            BTreeMap::from_iter(files.filter_map(|file| Some((file.split_once('@')?.0.to_owned(), file))));
-        Ok(newest.iter().any(|(volume, file)| {
-            let labelled = labels::image_at(&path.join(file));
-            let is_same = |image: &Image| labelled.as_ref().is_some_and(|it| it.is_same_volume(image));
+        Ok(newest_files(path).iter().any(|(volume, file)| {
+            // Without a label, only the manifest tells whose the file is.
+            let labelled = labels::image_at(path, file);
+            let is_same = |image: &Image| labelled.as_ref().is_none_or(|it| it.is_same_volume(image));
             images.iter().any(|image| image.volume == *volume || is_same(image))
         }))
     }
@@ -570,6 +566,12 @@ pub(crate) fn partial(name: &str) -> String {
 fn names_in(dir: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+/// The newest image of each volume, by the names of the files, which are in the order of their times.
+fn newest_files(dir: &Path) -> BTreeMap<String, String> {
+    let files = names_in(dir).into_iter().filter(|name| name.ends_with(IMAGE_ENDING));
+    files.filter_map(|file| Some((file.split_once('@')?.0.to_owned(), file))).collect()
 }
 
 fn sums(image: &Image) -> String {

@@ -116,19 +116,20 @@ pub(crate) fn mend(directory: &Directory, image: &Image) -> Result<()> {
 }
 
 fn read(directory: &Directory, file: &str) -> Result<Option<Label>> {
+    judged(directory.open(&format!("{file}{LABEL_ENDING}")))?.map_or(Ok(None), |found| read_from(found, file))
+}
+
+/// `None` unless `label` has a sound label of the image `file`.
+fn read_from(label: File, file: &str) -> Result<Option<Label>> {
     let mut json = Vec::new();
-    if let Ok(found) = judged(directory.open(&format!("{file}{LABEL_ENDING}")))? {
-        found.take(BYTES_MAX as u64).read_to_end(&mut json)?;
-    }
+    label.take(BYTES_MAX as u64).read_to_end(&mut json)?;
     Ok(Label::parse(&json).filter(|label| label.image.file == file))
 }
 
-/// What the label beside the image at `path` says of that image.
-pub(crate) fn image_at(path: &Path) -> Option<Image> {
-    let mut json = Vec::new();
-    let label = File::open(path.with_added_extension(LABEL_ENDING.trim_start_matches('.'))).ok()?;
-    label.take(BYTES_MAX as u64).read_to_end(&mut json).ok()?;
-    Some(Label::parse(&json)?.image)
+/// What its label says of the image `file` in a directory that is not open.
+pub(crate) fn image_at(dir: &Path, file: &str) -> Option<Image> {
+    let label = File::open(dir.join(format!("{file}{LABEL_ENDING}"))).ok()?;
+    Some(read_from(label, file).ok()??.image)
 }
 
 /// The manifest that the files with these `names` give; `None` if none of them is a backup.
