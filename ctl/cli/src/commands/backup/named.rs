@@ -67,6 +67,27 @@ fn warn_of_namesake(path: &Path, plan: &str, to: &Path) {
     }
 }
 
+/// The directory that a backup of these `volumes` is to go to. That of a plan with a label need not exist yet.
+pub(super) fn for_backup(invocation: &Invocation, path: &Path, volumes: &[String]) -> Result<PathBuf> {
+    // A directory that exists comes before a plan of its name, as in earlier releases.
+    if !path.is_relative() || path.exists() {
+        return Ok(path.into());
+    }
+    invocation.catch_up();
+    let plans = invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
+    let Some(plan) = plans.iter().find(|plan| path == Path::new(&plan.name) && !plan.spec.labels.is_empty())
+    else {
+        return one(invocation, path, volumes);
+    };
+    let group = plan.groups.iter().find(|group| volumes.iter().all(|volume| group.volumes.contains(volume)));
+    let text = format!(
+        "plan {} has no directory for {}; back up one of its services or volumes, or name a directory",
+        plan.name,
+        volumes.join(",")
+    );
+    Ok(group.ok_or(Refusal::invalid(text))?.place.clone().into())
+}
+
 /// The one directory that is meant. `hints` are volumes or files, which choose among those of a plan with a label.
 pub(super) fn one(invocation: &Invocation, path: &Path, hints: &[String]) -> Result<PathBuf> {
     let all = match Named::of(invocation, path) {

@@ -103,9 +103,7 @@ impl TakeArgs {
             .as_ref()
             .zip(self.to.as_ref())
             .context("name the volumes, and the directory with --to")?;
-        // A directory that exists comes before a plan of its name, as in earlier releases.
-        let to =
-            &if to.is_relative() && !to.exists() { named::one(invocation, to, names)? } else { to.clone() };
+        let to = &named::for_backup(invocation, to, names)?;
         self.warn_of_minutes();
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
         if !self.once(invocation, names, to, interrupt, true)? {
