@@ -9,7 +9,7 @@ use blkrepl_cluster::mirrors::Role;
 use blkrepl_cluster::state::ancestry::MirrorPart;
 pub use blkrepl_cluster::state::ancestry::{Deed, Fork, Latest, Restored};
 use blkrepl_cluster::state::backups::Target;
-pub use blkrepl_cluster::state::backups::{Holding, OpenFork, Removal, TIMES_MAX, place_of};
+pub use blkrepl_cluster::state::backups::{Holding, Look, OpenFork, Removal, TIMES_MAX, place_of};
 pub use blkrepl_cluster::state::protection::{Former, Guard, Guards, Had};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,9 @@ pub struct TargetStatus {
     pub holding: Holding,
     /// The nodes that have found backups at this path.
     pub seen_by: Vec<String>,
+    /// The directory that each node has last found at this path; absent if all nodes have found the same one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub by_node: BTreeMap<String, Look>,
 }
 
 /// One run of a backup, and its age.
@@ -188,8 +191,17 @@ impl BackupStatus {
             let seen_by =
                 target.seen_by.iter().filter_map(|id| Some(state.nodes.get(id)?.name.clone())).collect();
             let plan = plans.get(&place).map(|(name, _)| (*name).clone());
+            let named = |(id, look): (_, &Look)| Some((state.nodes.get(id)?.name.clone(), look.clone()));
+            let mut by_node = BTreeMap::from_iter(target.looks.iter().filter_map(named));
+            // The nodes of a plan share one directory.
+            if plan.is_some()
+                || by_node.values().all(|look| target.holding.directory.as_ref() == Some(&look.directory))
+            {
+                by_node.clear();
+            }
             TargetStatus {
                 seen_by,
+                by_node,
                 ..TargetStatus::of(place, plan, target, is_suspended(state, volume), now)
             }
         };
@@ -241,7 +253,7 @@ impl BackupStatus {
     }
 
     fn is_damaged(&self) -> bool {
-        self.targets.iter().any(|target| target.holding.damage.is_some())
+        self.targets.iter().any(|target| target.damage().is_some())
     }
 }
 
@@ -269,7 +281,19 @@ impl TargetStatus {
             interval_s,
             is_overdue: !is_suspended && last.zip(interval_s).is_some_and(is_late),
         };
-        Self { place, plan, is_suspended, runs, holding, seen_by: Vec::new() }
+        Self { place, plan, is_suspended, runs, holding, seen_by: Vec::new(), by_node: BTreeMap::new() }
+    }
+
+    /// A node that has the directory, if some nodes have another one at its path.
+    pub fn only_on(&self) -> Option<&String> {
+        let has_it = |(_, look): &(_, &Look)| self.holding.directory.as_ref() == Some(&look.directory);
+        self.by_node.iter().find(has_it).map(|(node, _)| node)
+    }
+
+    /// What is damaged at this path, and the node whose own directory that is.
+    pub fn damage(&self) -> Option<(&String, Option<&String>)> {
+        let own = self.holding.damage.as_ref().map(|damage| (damage, self.only_on()));
+        own.or_else(|| self.by_node.iter().find_map(|(node, look)| Some((look.damage.as_ref()?, Some(node)))))
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_cluster::state::NAME_LEN_MAX;
+
 use crate::backups::{Guard, TargetStatus};
 use crate::services::ServiceView;
 use crate::{StatusView, VolumeView};
@@ -89,6 +91,20 @@ impl<'a> Groups<'a> {
             _ => String::new(),
         };
         format!("blkrepl backup plan {plan}{flag} --to DIR")
+    }
+
+    /// Free names for copies of these `volumes`. Both lists are separated by commas.
+    pub(crate) fn names_of_copies(&self, volumes: &str) -> String {
+        let mut names = Vec::<String>::new();
+        for volume in volumes.split(',') {
+            let name = |number: usize| {
+                let ending = if number == 1 { "-restored".into() } else { format!("-restored-{number}") };
+                format!("{volume:.0$}{ending}", NAME_LEN_MAX - ending.len())
+            };
+            let free = (1..=usize::MAX).map(name).find(|name| !self.has(name) && !names.contains(name));
+            names.extend(free);
+        }
+        names.join(",")
     }
 
     /// The volumes that have lost the same backups as this one, including it.

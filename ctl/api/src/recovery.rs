@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use blkrepl_cluster::mirrors::ComparisonState;
 use serde::Serialize;
 
-use crate::backups::TargetStatus;
+use crate::backups::{Guard, TargetStatus};
 use crate::groups::Groups;
 use crate::health::{Severity, is_lost, is_standby, listed, mirror_of, quoted};
 use crate::mirrors::MirrorRole;
@@ -73,6 +73,9 @@ pub struct RestorePoint {
     pub is_overdue: bool,
     /// The command that returns to it.
     pub command: String,
+    /// The node on which to type the command, if other nodes have another directory at that path.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// What keeps a restore point.
@@ -144,7 +147,7 @@ impl Recovery {
             let command = restore_command(place, &names, time);
             // Only the source of a mirror overwrites its volumes.
             if standby.is_some() {
-                return format!("{command} --exactly --as {}-restored", names.replace(',', "-restored,"));
+                return format!("{command} --exactly --as {}", groups.names_of_copies(&names));
             }
             command + " --exactly --in-place" + lost
         };
@@ -153,9 +156,14 @@ impl Recovery {
         points.sort_by_key(|point| Reverse(point.time));
         let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
         let mut data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
-        let needs_primary = ruined.is_some_and(|point| point.command.ends_with("--in-place"));
-        if needs_primary && volumes.iter().any(|volume| !volume.serving) {
+        let is_in_place = standby.is_none() && ruined.is_some_and(|point| point.kind == Keeper::Backup);
+        if is_in_place && lost.is_empty() && volumes.iter().any(|volume| !volume.serving) {
             data_ruined.text += "; have it served first";
+        }
+        if ruined.is_none()
+            && let Some(had) = volumes.iter().find_map(|volume| volume.lost_protection.get(&Guard::Backups))
+        {
+            data_ruined.text += &format!("; older backups may be left of {}", had.words);
         }
         let far = points.iter().find(|point| point.is_elsewhere).cloned().map(|point| match point.kind {
             Keeper::Backup => {
@@ -227,7 +235,8 @@ pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -
     let command = |target: &TargetStatus| {
         let last = target.runs.last.as_ref()?;
         let names = groups.backed_up_with(volume, &last.place, last.time);
-        Some(format!("`{} --in-place --lost`", restore_command(&last.place, &names, last.time)))
+        let command = restore_command(&last.place, &names, last.time);
+        Some(format!("`{command} --in-place --lost`{}", on(target.only_on())))
     };
     let mut targets = Vec::from_iter(volume.targets().iter().filter(|target| target.runs.last.is_some()));
     targets.sort_by_key(|target| Reverse(target.runs.last.as_ref().map(|run| run.time)));
@@ -274,7 +283,7 @@ impl Answer {
         let age = span(point.age_s);
         let what = match point.kind {
             Keeper::Snapshot => format!("the snapshot {name}"),
-            Keeper::Backup => format!("the backup in {name}"),
+            Keeper::Backup => format!("the backup in {name}{}", on(point.node.as_ref())),
             Keeper::Mirror => format!("at the far site, the recovery point of mirror {name}"),
         };
         Self {
@@ -338,6 +347,7 @@ fn snapshots(volumes: &[&VolumeView]) -> Vec<RestorePoint> {
         is_elsewhere: false,
         is_overdue: volumes[0].schedule.as_ref().is_some_and(|schedule| schedule.is_overdue),
         command: format!("blkrepl snapshot rollback {names}@{name}"),
+        node: None,
     };
     recent(volumes[0]).iter().rev().filter(is_common).map(point).collect()
 }
@@ -369,8 +379,13 @@ fn backups(
         is_elsewhere: !target.holding.is_local,
         is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
         command: restore(&target.place, time),
+        node: target.only_on().cloned(),
     };
     target.holding.times.iter().copied().filter(is_common).map(point).collect()
+}
+
+fn on(node: Option<&String>) -> String {
+    node.map(|node| format!(" on {node}")).unwrap_or_default()
 }
 
 fn restore_command(place: &str, names: &str, time: u64) -> String {
@@ -395,6 +410,7 @@ fn mirrored(status: &StatusView, volumes: &[&VolumeView]) -> Option<RestorePoint
         is_elsewhere: !is_standby(mirror),
         is_overdue: point.age_s > mirror.alert_after_s,
         command: format!("blkrepl mirror takeover {} --force", mirror.name),
+        node: None,
     })
 }
 
@@ -423,6 +439,24 @@ mod tests {
         assert!(ruined(&status).text.ends_with("have it served first"));
         status.mirrors.push(mirror(MirrorRole::Standby, Some(45)));
         assert!(ruined(&status).point.unwrap().command.ends_with("--exactly --as v00-restored"));
+        status.volumes.push(VolumeView { name: "v00-restored".into(), ..cluster(1).volumes.remove(0) });
+        assert!(ruined(&status).point.unwrap().command.ends_with("--exactly --as v00-restored-2"));
+    }
+
+    #[test]
+    fn a_backup_in_the_own_directory_of_a_node_is_named_with_that_node() {
+        let mut status = samples::with(None);
+        protect(&mut status.volumes[0]);
+        status.volumes[0].snapshots = None;
+        let target = &mut status.volumes[0].backup.as_mut().unwrap().targets[0];
+        target.holding.directory = Some("two".into());
+        for (node, directory) in [("n1", "one"), ("n2", "two")] {
+            target
+                .by_node
+                .insert(node.into(), crate::backups::Look { directory: directory.into(), damage: None });
+        }
+        let text = Recovery::of_volume(&status, "v00").unwrap().data_ruined.text;
+        assert!(text.starts_with("the backup in /mnt/backup on n2 of"), "{text}");
     }
 
     #[test]

@@ -233,13 +233,11 @@ fn room_low(name: &str, target: &TargetStatus) -> Option<Found> {
 }
 
 fn damaged(name: &str, target: &TargetStatus) -> Option<Found> {
-    let text = format!(
-        "backups of volume {name} in {} are damaged: {}",
-        target.place,
-        target.holding.damage.as_ref()?
-    );
+    let (damage, node) = target.damage()?;
+    let on = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let text = format!("backups of volume {name} in {}{on} are damaged: {damage}", target.place);
     let advice =
-        format!("`blkrepl backup check {}` tells what is left, and what to do", quoted(&target.place));
+        format!("`blkrepl backup check {}`{on} tells what is left, and what to do", quoted(&target.place));
     Some((K::BackupDamaged, text, advice))
 }
 

@@ -62,9 +62,13 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 }
                 holding.fit_to(state.level);
                 forget_sighting(state, volume, &place_of(&place));
+                let has_looks = state.level >= Level::BRANCHES;
                 let target = target(state, volume, &place);
                 target.seen_by.insert(origin);
                 target.holding = holding;
+                if has_looks {
+                    target.note_look(origin);
+                }
             }
         }
         BackupOp::Did { directory, deeds } => {
@@ -145,6 +149,7 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
+    use crate::state::backups::Holding;
 
     fn record(time: u64, failure: Option<&str>, interval_s: Option<u64>) -> ClusterOp {
         let run = BackupRun { time, place: "/mnt/\nbackup".into() };
@@ -188,6 +193,27 @@ mod tests {
         assert_eq!(to("/other", 5, None), (3, "/cron,/mnt/ backup".into()));
         let dated = Vec::from_iter((6..99).map(|day| to(&format!("/dated/{day}"), day, None)));
         assert_eq!(dated.last(), Some(&(TARGETS_MAX, "/mnt/ backup".into())));
+    }
+
+    #[test]
+    fn damage_stays_on_record_until_a_node_looks_at_that_directory_or_its_successor() {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        let mut damaged_after = |node, directory: &str, damage: Option<&str>| {
+            let holding = Holding {
+                directory: Some(directory.into()),
+                damage: damage.map(Into::into),
+                ..Holding::default()
+            };
+            let op = BackupOp::Found { place: "/a".into(), holdings: vec![(VOL, holding)] };
+            apply(&mut c.state, NodeId(node), op).unwrap();
+            let looks = c.state.backups[&VOL].by_place["/a"].looks.iter();
+            Vec::from_iter(looks.filter(|(_, look)| look.damage.is_some()).map(|(node, _)| node.0))
+        };
+        assert_eq!(damaged_after(2, "two", Some("torn")), [2]);
+        assert_eq!(damaged_after(1, "one", None), [2]);
+        assert_eq!(damaged_after(3, "two", Some("torn")), [2, 3]);
+        assert!(damaged_after(3, "new", None).is_empty());
     }
 
     #[test]

@@ -53,6 +53,20 @@ pub struct Target {
     pub interval_s: Option<u64>,
     /// The nodes that have found backups at this path.
     pub seen_by: BTreeSet<NodeId>,
+    /// What each node has last found at this path, from [`Level::BRANCHES`] on. Without a plan, each node may have a
+    /// directory of its own there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub looks: BTreeMap<NodeId, Look>,
+}
+
+/// The directory that one node has found at a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Look {
+    /// The id in the directory's manifest.
+    pub directory: String,
+    /// What is damaged or gone.
+    pub damage: Option<String>,
 }
 
 /// A run that has failed.
@@ -239,6 +253,21 @@ impl Target {
             serial: *serial,
             mount: mount.clone(),
         })
+    }
+
+    /// Records that a `node` has found the present holding. That holds for all nodes that share its directory.
+    pub(crate) fn note_look(&mut self, node: NodeId) {
+        let Some(directory) = self.holding.directory.clone() else { return };
+        let look = Look { directory, damage: self.holding.damage.clone() };
+        let former = self.looks.remove(&node).map(|former| former.directory);
+        // It is not known which directory those nodes have now that have shared the former one.
+        self.looks.retain(|_, other| {
+            other.directory == look.directory || Some(&other.directory) != former.as_ref()
+        });
+        for other in self.looks.values_mut().filter(|other| other.directory == look.directory) {
+            other.damage.clone_from(&look.damage);
+        }
+        self.looks.insert(node, look);
     }
 
     /// Records the end of a run.

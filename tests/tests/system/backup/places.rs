@@ -10,7 +10,7 @@ use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::mount::{self, SmallDisk};
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::report::skipped;
-use blkrepl_tests::status::ask;
+use blkrepl_tests::status::{ask, text};
 use blkrepl_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
@@ -149,6 +149,33 @@ fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
         ensure!(copy.contains("not the plan vol0"), "{copy}");
         let spelled = told("blkrepl backup list ./vol0")?;
         ensure!(!spelled.contains("not the plan"), "{spelled}");
+        json(command(cluster, "n1", &top.join("all"), "backup plan gold --label a=b --to DIR --every 366d"))?;
+        refused(&shell(cluster, "n1", top, "blkrepl backup vol0 --to gold")?, &["no directory for vol0"])?;
+        told("blkrepl volume set vol0 --label a=b && blkrepl backup vol0 --to gold")?;
+        let by_hand = listed(&top.join("all/vol0"))?.iter().filter(|it| it["owner"] != "plan gold").count();
+        ensure!(by_hand == 1, "{:?}", listed(&top.join("all/vol0")));
+        Ok(())
+    });
+}
+
+#[test]
+fn the_own_directory_of_one_node_hides_neither_the_damage_nor_the_backups_of_another() {
+    with_backups("backup_own_dirs", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        // The link stands for the disk of the node that is asked.
+        let on = |node: &str, line: &str| {
+            let script = format!("mkdir -p {node} && ln -sfn {node} disk && blkrepl {line}");
+            shell(cluster, node, top, &script)
+        };
+        let told = |node, line| anyhow::Ok(on(node, line)?.ok()?.stderr);
+        Model::blank("vol0", MIB, 7).touch(cluster)?;
+        told("n2", "backup vol0 --to disk/db")?;
+        fs::write(top.join("n2/db").join(file_of(&listed(&top.join("n2/db"))?[0])), "torn")?;
+        ensure!(on("n2", "backup check disk/db")?.code() == 1);
+        told("n1", "backup vol0 --to disk/db")?;
+        let damaged = findings(cluster, &["backup_damaged"])?.remove(0);
+        ensure!(text(&damaged["advice"]).contains(" on n2 "), "{damaged}");
+        let why = on("n2", "why vol0")?.stdout;
+        ensure!(why.contains("disk/db on n1 of"), "{why}");
         Ok(())
     });
 }

@@ -108,6 +108,9 @@ fn switches_and_the_end_of_the_mirror_keep_one_branch() {
         for site in [near, far] {
             wait_for("the backup", SYNC_LIMIT, || site.must(fleet, &back_up))?;
             wait_for("the switch", SYNC_LIMIT, || site.must(fleet, "mirror switch shop --yes"))?;
+            site.wait_role(fleet, "standby")?;
+            let told = site.must(fleet, &format!("restore --from {dir} --as db-1,wal-1 --dry-run"))?.stderr;
+            ensure!(told.contains("THESE BACKUPS HAVE ENDED"), "{told}");
         }
         wait_for("the end", SYNC_LIMIT, || near.must(fleet, "mirror delete shop --yes"))?;
         near.must(fleet, &back_up)?;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use blkrepl_api::health::quoted;
+use blkrepl_api::health::{is_standby, mirror_of, quoted};
 use blkrepl_api::{Refusal, StatusView, when};
 use blkrepl_backup::{Directory, Image};
 use blkrepl_disks::backup_target;
@@ -45,6 +45,11 @@ impl RestoreArgs {
             .parent()
             .filter(|above| backup_target::is_marked(above) && !backup_target::is_marked(directory.path()));
         let siblings = target.map(|target| siblings(target, directory, images)).unwrap_or_default();
+        if let Some(status) = &status
+            && self.at.is_none()
+        {
+            warn_at_standby(status, images);
+        }
         for image in images {
             let own = directory.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
             let newest = own.map(|it| it.time).filter(|time| self.allows_time(*time)).max();
@@ -78,8 +83,8 @@ impl RestoreArgs {
                 known.holding.directory.as_ref().is_some_and(|id| *id != directory.manifest().id);
             let place = if is_here && is_another {
                 // Each node has its own directory at this path, or disks take turns there.
-                let nodes = Vec::from_iter(known.seen_by.iter().map(|node| format!(", seen by {node}")));
-                Place::Elsewhere(format!("another directory at {}{}", known.place, nodes.concat()))
+                let node = known.only_on().map(|node| format!(" on {node}")).unwrap_or_default();
+                Place::Elsewhere(format!("another directory at {}{node}", known.place))
             } else if is_here {
                 // A backup may have ended since the directory was read.
                 let has_gone_back =
@@ -119,6 +124,21 @@ impl RestoreArgs {
         );
         console::err(text);
         Ok(())
+    }
+}
+
+/// Warns if the newest backup is one that this site has made before it became the standby of the volumes' mirror.
+fn warn_at_standby(status: &StatusView, images: &[&Image]) {
+    let mirror = images.iter().find_map(|image| {
+        let volume = status.volumes.iter().find(|volume| volume.id == image.volume_id)?;
+        mirror_of(status, &volume.name).filter(|mirror| is_standby(mirror))
+    });
+    if let Some(mirror) = mirror {
+        console::err(format_args!(
+            "THESE BACKUPS HAVE ENDED, because this site is now the standby of mirror {}. The source may have newer \
+             backups in its own target",
+            mirror.name
+        ));
     }
 }
 
