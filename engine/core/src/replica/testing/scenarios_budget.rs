@@ -25,9 +25,9 @@ fn tick_of_late_reads(world: &mut World, reads: u64) -> u64 {
     before - lacking(world)
 }
 
-/// The blocks per tick that a resync copies at its floor, with dirty runs of `run` blocks and `reads` late reads per
-/// tick.
-fn floor(run: u64, reads: u64) -> u64 {
+/// A resync of dirty runs of `run` blocks, which has fallen to its floor under `reads` late reads per tick. Its first
+/// two chunks still hang.
+fn at_floor(run: u64, reads: u64) -> World {
     let mut options = Options { blocks: BLOCKS, ..Options::default() };
     options.settings.resync_latency_budget = Duration::from_millis(10);
     let mut world = World::new(&options);
@@ -47,6 +47,13 @@ fn floor(run: u64, reads: u64) -> u64 {
     for _ in 0..8 {
         tick_of_late_reads(&mut world, reads);
     }
+    world
+}
+
+/// The blocks per tick that a resync copies at its floor, with dirty runs of `run` blocks and `reads` late reads per
+/// tick.
+fn floor(run: u64, reads: u64) -> u64 {
+    let mut world = at_floor(run, reads);
     world.nodes.get_mut(&node(2)).unwrap().hangs.clear();
     world.settle();
     for _ in 0..2 {
@@ -68,4 +75,19 @@ fn at_its_floor_a_resync_copies_one_run_more_for_eight_answers_to_clients() {
 fn at_its_floor_a_resync_keeps_to_its_window_and_to_256_kib_a_tick() {
     assert_eq!(floor(1, 200), 16);
     assert_eq!(floor(8, 200), 64);
+}
+
+#[test]
+fn an_abandoned_chunk_takes_one_tick_at_the_floor_although_its_blocks_go_one_by_one() {
+    let mut world = at_floor(16, 2);
+    world.write(node(1), 0, false);
+    world.settle();
+    tick_of_late_reads(&mut world, 2);
+    assert_eq!(world.waiting(node(1)), 0, "the chunk is abandoned");
+    world.nodes.get_mut(&node(2)).unwrap().hangs.clear();
+    world.settle();
+    tick_of_late_reads(&mut world, 2);
+    let dirty = world.replica(node(1)).local.metadata.dirty(ReplicaSlot(1)).unwrap();
+    let first = dirty.next_set(0).unwrap();
+    assert!((32..256).contains(&first), "the resync is at block {first}");
 }

@@ -86,8 +86,12 @@ impl Primary {
         let Room { mut chunks, mut blocks } = self.room(local, node).unwrap_or_default();
         while chunks > 0 && blocks > 0 {
             let Some(range) = self.next_range(local, node) else { return };
+            // The blocks of a split chunk count as one chunk. Otherwise the floor would fall to one block per tick.
+            let split = self.targets[&node].one_by_one;
+            if !split.contains(range.start) || range.end() == split.end() {
+                chunks -= 1;
+            }
             self.begin_chunk(local, node, range);
-            chunks -= 1;
             blocks = blocks.saturating_sub(range.count);
         }
     }
