@@ -59,15 +59,17 @@ kill_secondary() {
     start_node "$name"
 }
 pause() { for _ in $(seq $((RANDOM % 8))); do tick; done; }
+# writes_again COUNT: more writes have ended since then than can have been in flight, or the writer has given up.
+writes_again() { goes_on $(($1 + writers)) || no_process $counting; }
 
+writers=6
 FAULTS=(kill_primary move_primary stop_primary blink_primary kill_keeper kill_keeper_and_primary kill_secondary)
-
 
 cluster 64M
 modprobe nbd nbds_max=2
 map
 # Behind everything else: processors are scarce, and the faults are to come soon.
-nice -n 19 counters $device 6 /tmp/end >/tmp/said 2>&1 &
+nice -n 19 counters $device $writers /tmp/end >/tmp/said 2>&1 &
 counting=$!
 end=$((SECONDS + seconds)) faults='' count=0
 # Once each in an order that is drawn, and then as long as there is time; the one that takes longest last, once.
@@ -76,9 +78,10 @@ while [ $count -lt ${#FAULTS[@]} ] || [ $SECONDS -lt $end ]; do
     fault=$(sed -n "$((count % ${#FAULTS[@]} + 1))p" <<<"$order")
     $fault
     count=$((count + 1)) faults="$faults $fault"
+    # A primary that was stopped calls its secondary in sync until a write finds their session closed.
+    within 60 writes_again "$(writes)"
     settled
-    kill -0 $counting || die "after$faults: $(</tmp/said)"
-    within 30 goes_on "$(writes)"
+    ! no_process $counting || die "after$faults: $(</tmp/said)"
 done
 cut_connections
 within 40 goes_on "$(writes)"
