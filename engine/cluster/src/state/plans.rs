@@ -113,10 +113,19 @@ impl PlanSettings {
     }
 }
 
-/// The name of a volume's directory, if a service of other volumes has the volume's name. No name has an `@`.
-#[must_use]
-pub fn beside_namesake(volume: &str) -> String {
-    format!("{volume}@volume")
+/// The directory of a volume in the target `to` of a plan by label. The volumes of a `service` share one directory.
+/// `has_namesake` tells if a service of other covered volumes has the volume's name. No name has an `@`.
+pub fn place_by_label(
+    to: &str,
+    volume: &str,
+    service: Option<&str>,
+    has_namesake: impl FnOnce() -> bool,
+) -> String {
+    match service {
+        Some(service) => format!("{to}/{service}"),
+        None if has_namesake() => format!("{to}/{volume}@volume"),
+        None => format!("{to}/{volume}"),
+    }
 }
 
 impl ClusterState {
@@ -133,18 +142,15 @@ impl ClusterState {
         };
         let has_namesake = || {
             let service = self.services.named(&volume.name);
-            service.is_some_and(|(_, service)| self.volumes_of(service).any(is_covered))
+            self.level >= Level::BRANCHES
+                && service.is_some_and(|(_, service)| self.volumes_of(service).any(is_covered))
         };
         is_covered(volume).then(|| {
             let mut services = self.services.by_name.iter();
             let user = services
                 .find(|(_, service)| service.spec.volumes.iter().any(|used| used.name == volume.name));
-            let name = match user {
-                Some((service, _)) => base_name(service).into(),
-                None if self.level >= Level::BRANCHES && has_namesake() => beside_namesake(&volume.name),
-                None => volume.name.clone(),
-            };
-            format!("{}/{name}", plan.settings.to)
+            let service = user.map(|(service, _)| base_name(service));
+            place_by_label(&plan.settings.to, &volume.name, service, has_namesake)
         })
     }
 

@@ -13,7 +13,7 @@ use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView};
 use blkrepl_backup::{Directory, Evidence, Image, Terms};
 use blkrepl_cluster::Level;
-use blkrepl_cluster::state::plans::beside_namesake;
+use blkrepl_cluster::state::plans::place_by_label;
 use blkrepl_disks::backup_target;
 use blkrepl_host::signals::Interrupt;
 
@@ -76,10 +76,8 @@ fn groups(plan: &PlanSpec, status: &StatusView) -> BTreeMap<String, Vec<String>>
             (plan.volumes.contains(name) || plan.service.is_some() && plan.service.as_ref() == service())
                 .then(|| to.clone())
         } else {
-            has_labels(volume).then(|| match service() {
-                None if has_namesake(name) => format!("{to}/{}", beside_namesake(name)),
-                service => format!("{to}/{}", service.unwrap_or(name)),
-            })
+            has_labels(volume)
+                .then(|| place_by_label(to, name, service().map(String::as_str), || has_namesake(name)))
         };
         if let Some(place) = place {
             groups.entry(place).or_default().push(name.clone());
