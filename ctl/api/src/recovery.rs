@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::backups::{Guard, TargetStatus};
 use crate::groups::Groups;
-use crate::health::{Severity, is_lost, is_standby, listed, mirror_of, quoted};
+use crate::health::{Severity, is_lost, is_standby, listed, mirror_of, on_node, quoted};
 use crate::mirrors::MirrorRole;
 use crate::protection::{DatedPoint, is_in_future};
 use crate::services::ServiceView;
@@ -236,7 +236,7 @@ pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -
         let last = target.runs.last.as_ref()?;
         let names = groups.backed_up_with(volume, &last.place, last.time);
         let command = restore_command(&last.place, &names, last.time);
-        Some(format!("`{command} --in-place --lost`{}", on(target.only_on())))
+        Some(format!("`{command} --in-place --lost`{}", on_node(target.only_on())))
     };
     let mut targets = Vec::from_iter(volume.targets().iter().filter(|target| target.runs.last.is_some()));
     targets.sort_by_key(|target| Reverse(target.runs.last.as_ref().map(|run| run.time)));
@@ -283,7 +283,7 @@ impl Answer {
         let age = span(point.age_s);
         let what = match point.kind {
             Keeper::Snapshot => format!("the snapshot {name}"),
-            Keeper::Backup => format!("the backup in {name}{}", on(point.node.as_ref())),
+            Keeper::Backup => format!("the backup in {name}{}", on_node(point.node.as_ref())),
             Keeper::Mirror => format!("at the far site, the recovery point of mirror {name}"),
         };
         Self {
@@ -382,10 +382,6 @@ fn backups(
         node: target.only_on().cloned(),
     };
     target.holding.times.iter().copied().filter(is_common).map(point).collect()
-}
-
-fn on(node: Option<&String>) -> String {
-    node.map(|node| format!(" on {node}")).unwrap_or_default()
 }
 
 fn restore_command(place: &str, names: &str, time: u64) -> String {

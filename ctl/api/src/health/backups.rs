@@ -75,6 +75,11 @@ pub fn quoted(path: &str) -> String {
     if is_plain { path.into() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
+/// " on NODE", for a directory that only this node has.
+pub fn on_node(node: Option<&String>) -> String {
+    node.map(|node| format!(" on {node}")).unwrap_or_default()
+}
+
 /// The command that gives a volume its lost backup plan back, and the volume from which it takes that plan, if any.
 /// `group` has the volumes that have lost the plan together.
 fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (String, Option<String>) {
@@ -124,7 +129,10 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
                 if let Some(Former::Repair(seconds)) = former { exact_span(*seconds) } else { "TIME".into() };
             format!("blkrepl volume set {name} --restore-after {time}")
         }
-        (Guard::Mirror, _) => "blkrepl mirror --help".into(),
+        (Guard::Mirror, _) => match groups.service_of(name) {
+            Some(service) => format!("blkrepl mirror create NAME --service {}", service.name),
+            None => format!("blkrepl mirror create NAME --volumes {}", group.join(",")),
+        },
         (Guard::Grants, _) => format!("blkrepl volume grant {name} --to HOST"),
     };
     let words = |(guard, had): (&Guard, &Had)| match guard {
@@ -234,7 +242,7 @@ fn room_low(name: &str, target: &TargetStatus) -> Option<Found> {
 
 fn damaged(name: &str, target: &TargetStatus) -> Option<Found> {
     let (damage, node) = target.damage()?;
-    let on = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let on = on_node(node);
     let text = format!("backups of volume {name} in {}{on} are damaged: {damage}", target.place);
     let advice =
         format!("`blkrepl backup check {}`{on} tells what is left, and what to do", quoted(&target.place));

@@ -31,7 +31,7 @@ pub use blkrepl_cluster::health::{
 
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
-pub use backups::{is_lost, quoted};
+pub use backups::{is_lost, on_node, quoted};
 pub use blkrepl_cluster::listing::listed;
 pub use judge::{judge, judge_with_record};
 pub use mirrors::{is_standby, mirror_line, mirror_of};

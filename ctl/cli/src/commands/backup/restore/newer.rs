@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use blkrepl_api::health::{is_standby, mirror_of, quoted};
+use blkrepl_api::health::{is_standby, mirror_of, on_node, quoted};
 use blkrepl_api::{Refusal, StatusView, when};
 use blkrepl_backup::{Directory, Image};
 use blkrepl_disks::backup_target;
@@ -83,7 +83,7 @@ impl RestoreArgs {
                 known.holding.directory.as_ref().is_some_and(|id| *id != directory.manifest().id);
             let place = if is_here && is_another {
                 // Each node has its own directory at this path, or disks take turns there.
-                let node = known.only_on().map(|node| format!(" on {node}")).unwrap_or_default();
+                let node = on_node(known.only_on());
                 Place::Elsewhere(format!("another directory at {}{node}", known.place))
             } else if is_here {
                 // A backup may have ended since the directory was read.
