@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::jobs::JobView;
-use blkrepl_api::snapshots::{Origin, PointId, PointView};
+use blkrepl_api::snapshots::{Origin, PointView};
 use blkrepl_api::{Admin, Done, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::fill::Fill;
@@ -77,12 +77,11 @@ pub struct NewVolume<'a> {
 }
 
 impl<'a> NewVolume<'a> {
-    /// Checks that the name can be had, and changes nothing. `source` identifies the content, and `what` describes it.
+    /// Checks that the name can be had, and changes nothing.
     pub fn plan(
         admin: &'a Admin,
         mut request: request::VolumeCreate,
-        source: PointId,
-        what: String,
+        mut fill: Fill,
         interrupt: &'a Interrupt,
     ) -> Result<Self> {
         let name = request.volume.clone();
@@ -90,8 +89,10 @@ impl<'a> NewVolume<'a> {
         admin.catch_up();
         let status = admin.partial_status(&[&name])?;
         let has_records = status.feature_level >= Level::SPECS.into();
-        request.fill =
-            has_records.then_some(Fill { source, what, is_finished: false, before: None, job: None });
+        if status.feature_level < Level::BRANCHES.into() {
+            fill.original = None;
+        }
+        request.fill = has_records.then_some(fill);
         if !has_records {
             request.fill_bytes = None;
         }
@@ -186,8 +187,8 @@ impl<'a> NewVolume<'a> {
         if !self.request.if_missing {
             return None;
         }
-        let Fill { source, what, .. } = self.request.fill.clone()?;
-        let new = Self::plan(self.admin, self.request.clone(), source, what, self.interrupt).ok()?;
+        let fill = self.request.fill.clone()?;
+        let new = Self::plan(self.admin, self.request.clone(), fill, self.interrupt).ok()?;
         new.own_fill().is_some().then_some(new)
     }
 

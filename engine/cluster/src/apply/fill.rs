@@ -19,7 +19,10 @@ pub(super) fn set(
     let missing = || Refused::NoSuchVolume(volume.to_string());
     let record = state.volumes.get(&volume).ok_or_else(missing)?;
     record.check_not_retired()?;
-    let fill = fill.map(|fill| Fill { what: short_line(&fill.what), ..fill });
+    let fill = fill.map(|fill| {
+        let original = if state.level >= Level::BRANCHES { fill.original.as_deref() } else { None };
+        Fill { what: short_line(&fill.what), original: original.map(short_line), ..fill }
+    });
     fill.iter()
         .flat_map(|fill| &fill.before)
         .try_for_each(|name| super::nodes::check_name("snapshot", name))?;
@@ -56,13 +59,7 @@ mod tests {
     use crate::fixture::{Cluster, VOL};
 
     fn set(unfinished: Option<u128>, source: u128, is_finished: bool) -> ClusterOp {
-        let fill = Some(Fill {
-            source: PointId(source),
-            what: "a copy".into(),
-            is_finished,
-            before: None,
-            job: None,
-        });
+        let fill = Some(Fill { is_finished, ..Fill::new(PointId(source), "a copy".into()) });
         ClusterOp::SetFill { volume: VOL, unfinished: unfinished.map(PointId), fill }
     }
 
@@ -71,13 +68,7 @@ mod tests {
         let mut c = Cluster::pair();
         c.must(ClusterOp::RaiseLevel(Level::PLANS));
         let tenure = c.vol().tenure.clone().unwrap().number;
-        let fill = Fill {
-            job: None,
-            source: PointId(1),
-            what: "a backup".into(),
-            is_finished: false,
-            before: Some("old".into()),
-        };
+        let fill = Fill { before: Some("old".into()), ..Fill::new(PointId(1), "a backup".into()) };
         c.must(ClusterOp::SetFill { volume: VOL, unfinished: None, fill: Some(fill) });
         assert!(c.vol().outlived("n1", tenure).is_some());
         assert!(c.refused(set(None, 2, false)).ends_with("`blkrepl health`"));

@@ -12,7 +12,7 @@ fn filling(job: Option<Box<CopyJob>>) -> Cluster {
     let mut c = Cluster::pair();
     c.must(ClusterOp::RaiseLevel(Level::FLEET));
     c.must(ClusterOp::Life(VOL, LifeOp::Blank));
-    let fill = Some(Fill { source: PointId(1), what: String::new(), is_finished: false, before: None, job });
+    let fill = Some(Fill { job, ..Fill::new(PointId(1), String::new()) });
     c.must(ClusterOp::SetFill { volume: VOL, unfinished: None, fill });
     c
 }

@@ -70,11 +70,12 @@ fn backups_of(state: &ClusterState, volume: &VolumeRecord) -> Guards {
 
 /// The backups and the schedule of a volume, which it should have without its partners, too.
 fn kept_alone(state: &ClusterState, volume: &VolumeRecord) -> Guards {
-    let mut schedule = state.guards(volume).remove_entry(&Guard::Schedule);
-    if let Some((_, Had { former: Some(Former::Schedule { with, .. }), .. })) = &mut schedule {
+    let mut guards = state.guards(volume);
+    guards.retain(|guard, _| matches!(guard, Guard::Backups | Guard::MoreBackups | Guard::Schedule));
+    if let Some(Had { former: Some(Former::Schedule { with, .. }), .. }) = guards.get_mut(&Guard::Schedule) {
         with.clear();
     }
-    backups_of(state, volume).into_iter().chain(schedule).collect()
+    guards
 }
 
 /// Follows a change of the services, which were `earlier`. Returns true if a service has other volumes now.
@@ -105,8 +106,8 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
             with.extend(new.difference(&old).cloned());
         }
         // The plans and schedules of a service drop the volumes that it gives up, unless it has none left.
-        if !new.is_empty() && !state.are_replaced(&left, &added) {
-            for id in left {
+        for id in left {
+            if !new.is_empty() && !state.is_replaced(id, &added) {
                 let guards = kept_alone(state, &state.volumes[&id]);
                 state.protection.expect(id, guards);
             }
@@ -260,15 +261,22 @@ mod tests {
             let volumes = vec![VolumeUse { name: name.into(), ..Default::default() }];
             Box::new(ServiceSpec { volumes, ..Default::default() })
         };
-        for is_copy in [false, true] {
+        let fill = |original: Option<String>| {
+            let fill = Fill::new(blkrepl_snapshots::PointId(1), "a backup".into());
+            Some(Fill { is_finished: true, original, ..fill })
+        };
+        let third = || Some("a third volume".to_owned());
+        // The originals of the volume that leaves, and of the one that comes.
+        for (of_old, of_new, is_copy) in [
+            (None, None, false),
+            (None, third(), false),
+            (None, Some(VOL.to_string()), true),
+            (Some(COPY.to_string()), None, true),
+            (third(), third(), true),
+        ] {
             let mut c = cluster();
-            c.state.volumes.get_mut(&COPY).unwrap().fill = is_copy.then(|| Fill {
-                source: blkrepl_snapshots::PointId(1),
-                what: "a backup".into(),
-                is_finished: true,
-                before: None,
-                job: None,
-            });
+            c.state.volumes.get_mut(&VOL).unwrap().fill = fill(of_old);
+            c.state.volumes.get_mut(&COPY).unwrap().fill = fill(of_new);
             c.must(ClusterOp::Service(ServiceOp::Create {
                 name: "shop".into(),
                 spec: spec("vol0"),

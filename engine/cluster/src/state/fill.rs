@@ -25,6 +25,9 @@ pub struct Fill {
     /// In an unfinished clone that the nodes make themselves: how far they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Box<CopyJob>>,
+    /// In a clone or a restored copy: the id of the volume whose data this is. From feature level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<String>,
 }
 
 /// The work of a clone's primary, with which its successor goes on.
@@ -46,6 +49,12 @@ pub struct CopyJob {
 }
 
 impl Fill {
+    /// A fill that has just begun.
+    #[must_use]
+    pub fn new(source: PointId, what: String) -> Self {
+        Self { source, what, is_finished: false, before: None, job: None, original: None }
+    }
+
     /// The export through which the command writes to `volume`.
     #[must_use]
     pub fn export(&self, volume: &str) -> String {

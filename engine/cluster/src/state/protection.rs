@@ -1,7 +1,7 @@
 //! Protection that was there and is gone. Plans, schedules and mirrors belong to a volume's id and to one site, so a
 //! volume that takes the place of another has none of them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
@@ -225,11 +225,14 @@ impl ClusterState {
         guards
     }
 
-    /// True if a service has got a restored or cloned copy for each volume that has `left` it. Any other `added` volume
-    /// has other data, so the volumes that have left still need their protection.
-    pub(crate) fn are_replaced(&self, left: &[VolumeId], added: &[VolumeId]) -> bool {
-        let fills = added.iter().filter_map(|id| self.volumes.get(id)?.fill.as_ref());
-        fills.filter(|fill| fill.before.is_none()).count() >= left.len()
+    /// True if a volume that has `left` a service is replaced by one of those `added`: by its clone or restored copy,
+    /// its original, or another copy of that. Any other volume has other data, so `left` still needs its protection.
+    pub(crate) fn is_replaced(&self, left: VolumeId, added: &[VolumeId]) -> bool {
+        let kin = |id: VolumeId| {
+            let original = self.volumes.get(&id).and_then(|volume| volume.fill.as_ref()?.original.clone());
+            BTreeSet::from_iter(original.into_iter().chain([id.to_string()]))
+        };
+        added.iter().any(|id| !kin(*id).is_disjoint(&kin(left)))
     }
 
     /// A mirror has followed its service from the `old` volumes to the `new` ones.
@@ -237,9 +240,9 @@ impl ClusterState {
         let lacking = |all: &[VolumeId], others: &[VolumeId]| {
             Vec::from_iter(all.iter().copied().filter(|id| !others.contains(id)))
         };
-        let left = lacking(old, new);
-        if self.level >= Level::BRANCHES && !self.are_replaced(&left, &lacking(new, old)) {
-            for id in left {
+        let added = lacking(new, old);
+        for id in lacking(old, new) {
+            if self.level >= Level::BRANCHES && !self.is_replaced(id, &added) {
                 self.protection.expect(id, [(Guard::Mirror, format!("the mirror {name}").into())].into());
             }
         }

@@ -32,13 +32,7 @@ pub(super) struct Held {
 }
 
 fn fill(job: Option<CopyJob>) -> Fill {
-    Fill {
-        source: PointId(1),
-        what: "a copy".into(),
-        is_finished: false,
-        before: None,
-        job: job.map(Box::new),
-    }
+    Fill { job: job.map(Box::new), ..Fill::new(PointId(1), "a copy".into()) }
 }
 
 impl World {

@@ -5,6 +5,7 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::{Done, Refusal, RefusalKind, request};
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_mirror::Token;
@@ -94,8 +95,8 @@ impl MirrorJoinArgs {
         let mut missing = Vec::new();
         for (name, far) in names.iter().zip(&token.volumes) {
             let wanted = self.placement.request(name, far.size);
-            let plan =
-                NewVolume::plan(invocation, wanted.clone(), PointId(token.id), String::new(), &interrupt);
+            let fill = Fill::new(PointId(token.id), String::new());
+            let plan = NewVolume::plan(invocation, wanted.clone(), fill, &interrupt);
             let plan = plan.map_err(
                 |error| {
                     let exists =

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use blkrepl_api::Done;
 use blkrepl_api::snapshots::PointName;
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{NewVolume, PointReader, Progress, copy_of, points_of, stream_id};
 
@@ -20,10 +21,12 @@ pub(super) fn copy(
     let source = from.only_volume()?;
     let points = points_of(invocation, source)?;
     let point = points.snapshot(&from.name)?;
-    let id = stream_id(&invocation.volume(source)?, point);
+    let original = invocation.volume(source)?;
+    let id = stream_id(&original, point);
+    let fill = Fill { original: Some(original.id), ..Fill::new(id, copy_of(from)) };
     let mut reader = PointReader::open(invocation, source, point, None, interrupt)?;
     let wanted = placement.request_with_data(name, point.size, || reader.data_bytes())?;
-    let new = NewVolume::plan(invocation, wanted, id, copy_of(from), interrupt)?;
+    let new = NewVolume::plan(invocation, wanted, fill, interrupt)?;
     if let Some(done) = new.finished() {
         return Ok(done);
     }

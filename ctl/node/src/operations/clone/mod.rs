@@ -90,7 +90,7 @@ async fn with_job(
         }
         counted => counted,
     };
-    let what = copy_of(from);
+    let original = (state.level >= Level::BRANCHES).then(|| job.volume.clone());
     let job = Some(Box::new(job));
     let (pool, copies) = inherited(&state, source, request);
     Ok(VolumeCreate {
@@ -99,7 +99,7 @@ async fn with_job(
         fill_bytes,
         pool,
         copies,
-        fill: Some(Fill { source: id, what, is_finished: false, before: None, job }),
+        fill: Some(Fill { job, original, ..Fill::new(id, copy_of(from)) }),
         ..request.clone()
     })
 }

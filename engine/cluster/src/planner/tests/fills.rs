@@ -27,7 +27,7 @@ fn restore() -> Task {
 
 fn fill(is_finished: bool) -> ClusterOp {
     let job = (!is_finished).then(Box::<CopyJob>::default);
-    let fill = Fill { source: PointId(1), what: "a copy".into(), is_finished, before: None, job };
+    let fill = Fill { is_finished, job, ..Fill::new(PointId(1), "a copy".into()) };
     ClusterOp::SetFill { volume: V, unfinished: is_finished.then_some(fill.source), fill: Some(fill) }
 }
 

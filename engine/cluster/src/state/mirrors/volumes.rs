@@ -67,14 +67,7 @@ impl Mirror {
     /// The mark of a volume that was made for `key` in the mirror `name`, and has no whole state.
     #[must_use]
     pub fn fill_for(&self, name: &str, key: VolumeKey) -> Fill {
-        let source = PointId(self.id ^ u128::from(key));
-        Fill {
-            source,
-            what: format!("a copy for mirror {name}"),
-            is_finished: false,
-            before: None,
-            job: None,
-        }
+        Fill::new(PointId(self.id ^ u128::from(key)), format!("a copy for mirror {name}"))
     }
 
     /// The value of [`OFFER_LABEL`] that gives a volume to this mirror, for `key`.

@@ -23,7 +23,7 @@ impl Restore<'_> {
             return Ok(());
         }
         let history = History::of(self.directory.manifest());
-        let deed = Deed::Restored(history.restore(part.image, self.source(part.image).0));
+        let deed = Deed::Restored(history.restore(part.image, self.new_fill(part.image).source));
         let mut had = Guards::new();
         let original = &part.image.volume;
         if volume.id != part.image.volume_id {

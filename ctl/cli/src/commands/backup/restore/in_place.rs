@@ -181,7 +181,7 @@ impl Restore<'_> {
         }
         let mut kin =
             self.directory.manifest().images.iter().filter(|other| other.volume_id == image.volume_id);
-        let is_heir = fill.is_some_and(|fill| kin.any(|other| self.source(other).0 == fill.source));
+        let is_heir = fill.is_some_and(|fill| kin.any(|other| self.new_fill(other).source == fill.source));
         let other = format!(
             "{} is of another volume named {name}, perhaps of another cluster. Choose another backup with --at, or \
              confirm this one by naming the volumes with --as",
@@ -336,7 +336,7 @@ impl Restore<'_> {
                 let earlier = self.invocation.volume(&volume.name)?.fill.map(|fill| fill.source);
                 self.record(volume, earlier, Some(self.fill_of(part, false)))?;
                 if volume.size < part.image.size {
-                    let unfinished = Some(self.source(part.image).0);
+                    let unfinished = Some(self.new_fill(part.image).source);
                     let size = part.image.size;
                     self.finish(
                         &request::VolumeResize { volume: volume.name.clone(), size, unfinished }.into(),
@@ -531,8 +531,7 @@ impl Restore<'_> {
     }
 
     fn fill_of(&self, part: &Part<'_>, is_finished: bool) -> Fill {
-        let (source, what) = self.source(part.image);
-        Fill { source, what, is_finished, before: part.before.clone(), job: None }
+        Fill { is_finished, before: part.before.clone(), ..self.new_fill(part.image) }
     }
 
     fn record(

@@ -26,6 +26,7 @@ use blkrepl_api::time::span;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, request};
 use blkrepl_backup::{Backup, Damage, Directory, Image, ImageReader, Listing, Loss};
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::args::local_path;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{Progress, Run, member_id};
@@ -224,13 +225,11 @@ impl Restore<'_> {
         format!("the backup of {} ({} ago)", when::shown(time), span(when::now().saturating_sub(time)))
     }
 
-    /// The identity of an image's content, and that content in words.
-    fn source(&self, image: &Image) -> (PointId, String) {
+    /// The record of a volume that is being filled from this image.
+    fn new_fill(&self, image: &Image) -> Fill {
         let despite = if self.args.despite_damage { ", despite damage" } else { "" };
-        (
-            member_id(image.id, &image.volume),
-            format!("the backup of {} of {}{despite}", image.volume, when::shown(image.time)),
-        )
+        let what = format!("the backup of {} of {}{despite}", image.volume, when::shown(image.time));
+        Fill::new(member_id(image.id, &image.volume), what)
     }
 }
 

@@ -6,6 +6,7 @@ use blkrepl_api::health::is_lost;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointKind};
 use blkrepl_api::{NodeKind, Refusal, RefusalKind, StatusView, request};
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::console;
 use blkrepl_transfer::{Comparer, NewVolume, VolumeWriter, is_blank, points_of};
 
@@ -86,7 +87,7 @@ impl Restore<'_> {
         missing: &[&str],
     ) -> Result<bool> {
         let Some(volume) = status.volume(name) else { return Ok(false) };
-        let is_own = volume.fill.as_ref().is_some_and(|fill| fill.source == self.source(image).0);
+        let is_own = volume.fill.as_ref().is_some_and(|fill| fill.source == self.new_fill(image).source);
         if volume.unfinished().is_some() || is_own && self.args.placement.if_missing {
             return Ok(volume.unfinished().is_some());
         }
@@ -125,9 +126,9 @@ impl Restore<'_> {
                 self.enlarge(&mut wanted, status)?;
             }
             let old = setup.volumes.get(&image.volume);
-            let (source, what) = self.source(image);
+            let fill = Fill { original: Some(image.volume_id.clone()), ..self.new_fill(image) };
             let plan = |wanted: &request::VolumeCreate| {
-                NewVolume::plan(self.invocation, wanted.clone(), source, what.clone(), self.interrupt)
+                NewVolume::plan(self.invocation, wanted.clone(), fill.clone(), self.interrupt)
             };
             let mut new = plan(&wanted)?;
             // A copy that does not fit on all data nodes gets the copies of its volume.

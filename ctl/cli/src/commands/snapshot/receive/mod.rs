@@ -17,6 +17,7 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::snapshots::{Origin, PointId, check_point_name};
 use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, render, request};
 use blkrepl_cluster::Level;
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
@@ -112,8 +113,8 @@ impl SnapshotReceiveArgs {
     fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
         let Target { invocation, interrupt, volume, header, .. } = *target;
         let wanted = self.placement.request(volume, header.size);
-        let what = format!("the snapshot {}", header.name);
-        let new = NewVolume::plan(invocation, wanted, header.id, what, interrupt).map_err(|error| {
+        let fill = Fill::new(header.id, format!("the snapshot {}", header.name));
+        let new = NewVolume::plan(invocation, wanted, fill, interrupt).map_err(|error| {
             retold(&error, |why| format!("{why}. This is a full stream, which creates its volume"))
         })?;
         if let Some(done) = new.finished() {

@@ -71,7 +71,7 @@ impl ContentArgs {
     fn record(&self, kind: FileSystem) -> Fill {
         let copy = self.from_dir.as_ref().map(|dir| format!(" with a copy of {}", dir.display()));
         let what = format!("a file system of the type {}{}", kind.word(), copy.unwrap_or_default());
-        Fill { source: member_id(PointId(0), &what), what, is_finished: true, before: None, job: None }
+        Fill { is_finished: true, ..Fill::new(member_id(PointId(0), &what), what) }
     }
 
     fn with_file_system(
