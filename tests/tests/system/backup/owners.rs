@@ -222,6 +222,40 @@ fn a_volume_that_is_missing_from_its_group_comes_back_with_its_protection() {
 }
 
 #[test]
+fn a_restore_takes_no_half_of_a_group_unasked_and_advises_the_plan_of_the_restored_volume() {
+    with_backups("backup_half_group", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let run = |line: &str| finish(command(cluster, "n1", dir, line));
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        must("volume create wal --size 1MiB")?;
+        must("backup plan shop --volumes vol0,wal --to DIR --every 366d")?;
+        findings(cluster, &[])?;
+        must("backup vol0 --to shop")?;
+        refused(&run("restore --from shop --in-place --yes")?, &["only vol0", "--volume vol0,wal"])?;
+
+        wait_for("the deletion", SYNC_LIMIT, || must("volume delete wal --yes"))?;
+        must("backup run shop")?;
+        let told = run("restore --from shop --volume wal")?.ok()?.stdout;
+        ensure!(told.contains("`blkrepl backup plan shop --volumes vol0,wal`"), "{told}");
+        follow(cluster, &told)?;
+        findings(cluster, &[]).map(drop)
+    });
+}
+
+#[test]
+fn a_backup_without_a_plan_does_not_rest_on_a_file_that_was_written_to() {
+    with_backups("backup_written_to", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let take = || json(command(cluster, "n1", dir, "backup vol0 --to DIR --no-compress"));
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.change(cluster, &[(0, BLOCK)], &[])?;
+        spoil(&dir.join(file_of(&take()?)), &model.content)?;
+        check_file(dir, file_of(&take()?), &model.content)?;
+        findings(cluster, &["backup_damaged"]).map(drop)
+    });
+}
+
+#[test]
 fn two_scripts_keep_their_own_backups_and_a_restore_keeps_the_newest() {
     with_backups("backup_two_scripts", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("db");

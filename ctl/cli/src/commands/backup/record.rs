@@ -304,6 +304,15 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Checks the directory if something has written to one of its files, because no new backup may rest on a damaged
+    /// file. A check that fails stops nothing: on a full disk, pruning has to go on.
+    pub(super) fn check_touched(&self, directory: &Directory) {
+        if directory.is_touched() {
+            let names = Vec::from_iter(self.volumes.iter().map(|volume| volume.name.clone()));
+            check(self.invocation, &names, self.path, self.interrupt).unwrap_or_else(console::err);
+        }
+    }
+
     fn untold(&self, refusal: &Refusal) {
         console::err(format_args!("health will not know what {} holds: {refusal}", self.place));
     }

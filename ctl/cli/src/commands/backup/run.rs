@@ -219,10 +219,7 @@ impl BackupRunArgs {
         };
         let worked = directory.and_then(|mut directory| {
             directory.set_reserve(record.reserve(&directory));
-            // No new backup may rest on a file that something has written to. On a full disk, pruning has to go on.
-            if directory.is_touched() {
-                record::check(invocation, &group.volumes, to, interrupt).unwrap_or_else(console::err);
-            }
+            record.check_touched(&directory);
             record.holdings(&directory, None);
             job.has_gone_back = record.has_gone_back();
             job.ask_volumes(&mut directory, false)?;

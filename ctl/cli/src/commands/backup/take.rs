@@ -215,6 +215,7 @@ impl TakeArgs {
             .and_then(|()| Directory::for_writing(to, Format::at(status.feature_level), interrupt))
             .map_err(failed)?;
         directory.set_reserve(record.reserve(&directory));
+        record.check_touched(&directory);
         self.choose_script(&mut job, &mut directory).map_err(failed)?;
         // A script with --keep prunes here, and this backup is not the script's.
         if job.terms.is_none()

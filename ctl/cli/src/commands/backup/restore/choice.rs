@@ -184,9 +184,12 @@ impl RestoreArgs {
             // One volume may have had several names, such as at the two sites of a mirror.
             (None, Some(names)) if names.len() < known.len() => self.only_group(all).unwrap_or(known.clone()),
             (None, Some(_)) => known.clone(),
-            (None, None) => self.only_group(all).ok_or_else(|| {
-                Refusal::invalid(format!("{dir} has separate backups of {listed}; choose with --volume"))
-            })?,
+            (None, None) => {
+                self.check_whole_group(all)?;
+                self.only_group(all).ok_or_else(|| {
+                    Refusal::invalid(format!("{dir} has separate backups of {listed}; choose with --volume"))
+                })?
+            }
         };
         if let Some(unknown) = volumes.iter().find(|volume| !known.contains(volume)) {
             return Err(
@@ -210,8 +213,30 @@ impl RestoreArgs {
         Ok(volumes)
     }
 
+    /// Fails if the newest backup that `--at` allows was made by hand, of only some volumes of the last regular one.
+    fn check_whole_group(&self, all: &[Backup<'_>]) -> Result<(), Refusal> {
+        let is_regular = |backup: &&Backup<'_>| backup.0[0].every_s.is_some() || backup.0[0].plan().is_some();
+        let allowed = || all.iter().filter(|backup| self.allows(backup));
+        let Some((newest, regular)) = allowed().next_back().zip(allowed().rfind(is_regular)) else {
+            return Ok(());
+        };
+        let names = |backup: &Backup<'_>| Vec::from_iter(backup.0.iter().map(|image| image.volume.clone()));
+        let part = names(newest);
+        if self.names_one_backup() || regular.0.len() <= part.len() || !regular.covers(&part) {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "the newest backup in {0} was made by hand, and has only {1}. Choose --volume {1} for it, or --volume {2} \
+             for the last backup of all these volumes, of {3}",
+            self.from.display(),
+            part.join(","),
+            names(regular).join(","),
+            when::shown(regular.time())
+        )))
+    }
+
     /// The volumes of the newest backup that `--at` allows. `None` if another backup has none of them, unless `--at`
-    /// names the backup, or one plan has made both: that plan has other volumes now.
+    /// names the backup, or one plan of one site has made both: that plan has other volumes now.
     fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
         // A rebuilt manifest also lists what a killed backup has written of its volumes.
         let is_torn = |backup: &Backup<'_>| {
@@ -226,7 +251,7 @@ impl RestoreArgs {
             newest.iter().any(|own| {
                 are_kin(own, image)
                     || own.branch() == image.branch()
-                    || own.plan().is_some() && own.plan() == image.plan()
+                    || own.plan().is_some() && own.plan() == image.plan() && own.site() == image.site()
             })
         };
         let is_clear = is_named || all.iter().all(|backup| backup.0.iter().any(is_kin));

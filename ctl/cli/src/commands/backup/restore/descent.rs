@@ -27,7 +27,7 @@ impl Restore<'_> {
         let mut had = Guards::new();
         let original = &part.image.volume;
         if volume.id != part.image.volume_id {
-            let setup = self.with_last_plans(description::read(self.directory, self.backup));
+            let setup = self.with_last_plans(part, description::read(self.directory, self.backup));
             let planned = setup.plans.first_key_value().map(|(name, plan)| Had {
                 words: format!("the backup plan {name}"),
                 former: Some(Former::of_plan(name, &plan.labels, &plan.settings)),
@@ -73,9 +73,9 @@ impl Restore<'_> {
         )?)
     }
 
-    /// Gives the description of the chosen backup the plans and mirrors that its volume had last.
-    pub(super) fn with_last_plans(&self, setup: Setup) -> Setup {
-        let id = &self.backup.0[0].volume_id;
+    /// Gives the description of the chosen backup the plans and mirrors that the volume of a `part` had last.
+    pub(super) fn with_last_plans(&self, part: &Part<'_>, setup: Setup) -> Setup {
+        let id = &part.image.volume_id;
         let all = self.directory.listing().backups;
         let last = all.iter().rfind(|backup| backup.0.iter().any(|image| image.volume_id == *id));
         match last.map(|backup| description::read(self.directory, *backup)) {

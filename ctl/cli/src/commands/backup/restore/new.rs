@@ -49,7 +49,7 @@ impl Restore<'_> {
                 self.delete_blank_snapshots(name).unwrap_or_else(console::err);
             }
         }
-        self.set_up(self.with_last_plans(setup), &status, parts, &mut lines, &mut services)?;
+        self.set_up(self.with_last_plans(&parts[0], setup), &status, parts, &mut lines, &mut services)?;
         Ok((lines, services))
     }
 

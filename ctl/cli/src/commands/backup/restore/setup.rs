@@ -157,7 +157,12 @@ impl Restore<'_> {
             };
             let lacking = setup.plans.iter().filter(|(name, _)| !has_some || !plans.contains(name));
             let what = if has_some { "A FURTHER PLAN is missing" } else { "NO BACKUPS are made here yet" };
+            let present = self.invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
             lines.extend(lacking.map(|(name, plan)| {
+                let now = present.iter().find(|now| now.name == *name);
+                if let Some(join) = now.and_then(|now| join_command(name, plan, &now.spec, parts)) {
+                    return format!("{what}. Unless this is a rehearsal, type `{join}`");
+                }
                 let from = is_of(name).then_some(self.args.from.as_path());
                 let to = &plan.settings.to;
                 let is_there = from.is_some() || Path::new(to).exists();
@@ -232,6 +237,16 @@ pub(super) fn inherit_wish(wanted: &mut request::VolumeCreate, old: &Volume, sta
             wanted.min_copies = wanted.min_copies.or(u8::try_from(nodes.len().max(1)).ok());
         }
     }
+}
+
+/// The command that adds the restored `parts` to their `former` plan, if that goes on `now` with other volumes.
+fn join_command(name: &str, former: &PlanSpec, now: &PlanSpec, parts: &[Part<'_>]) -> Option<String> {
+    if now.service.is_some() || !now.volumes.iter().any(|volume| former.volumes.contains(volume)) {
+        return None;
+    }
+    let restored = parts.iter().map(|part| &part.name).filter(|volume| !now.volumes.contains(volume));
+    let volumes = Vec::from_iter(now.volumes.iter().chain(restored).map(String::as_str));
+    Some(format!("blkrepl backup plan {name} --volumes {}", volumes.join(",")))
 }
 
 /// The command that makes a plan again. If the restore is `from` its directory, the former path may be an empty mount
