@@ -275,7 +275,11 @@ fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
     let advice = match &target.plan {
         _ if runs.failure.is_some() => "mend the cause of the failed backup".into(),
         Some(plan) => format!("{place} may be slow or hang; `blkrepl backup run {plan}` shows that"),
-        None => format!("check the timer that backs it up to {place}"),
+        None => format!(
+            "check the timer that backs it up to {place}; if that timer has ended on purpose, `blkrepl backup forget \
+             {name} --to {}`",
+            quoted(place)
+        ),
     };
     Some((K::BackupOverdue, text, advice))
 }

@@ -35,11 +35,16 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 }
             }
         }
-        BackupOp::Record { volume, run, failure, interval_s } => {
+        BackupOp::Record { volume, run, failure, mut interval_s } => {
             if failure.is_none() {
                 targets(state, volume).retain(|_, target| !target.is_slip());
             }
-            target(state, volume, &run.place).note(run.time, failure.as_deref().map(short_line), interval_s);
+            let knows_slower = state.level >= Level::BRANCHES;
+            let target = target(state, volume, &run.place);
+            if knows_slower {
+                interval_s = interval_s.map(|named| target.interval_after(named));
+            }
+            target.note(run.time, failure.as_deref().map(short_line), interval_s);
         }
         BackupOp::Found { place, mut holdings } => {
             holdings.retain(|(volume, _)| state.volumes.contains_key(volume));
@@ -170,6 +175,22 @@ mod tests {
         c.must(record(1200, None, None));
         let known = &c.state.backups[&VOL];
         assert_eq!((known.last.as_ref().map(|run| run.time), &known.failed), (Some(1200), &None));
+    }
+
+    #[test]
+    fn a_slower_timer_hides_no_faster_one_but_a_changed_timer_has_its_new_interval() {
+        let due_after = |named: &[u64]| {
+            let mut c = Cluster::pair();
+            c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+            for (time, interval_s) in (1..).zip(named) {
+                c.must(record(time, None, Some(*interval_s)));
+            }
+            c.state.backups[&VOL].by_place.values().next().unwrap().interval_s.unwrap()
+        };
+        assert_eq!(due_after(&[1, 1, 24]), 24);
+        assert_eq!(due_after(&[24, 1]), 1);
+        assert_eq!(due_after(&[1, 168, 1, 168, 168]), 1);
+        assert_eq!(due_after(&[1, 24, 1, 168, 1, 24, 168]), 1);
     }
 
     #[test]

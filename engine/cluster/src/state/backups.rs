@@ -16,6 +16,8 @@ use crate::level::Level;
 pub const TARGETS_MAX: usize = 16;
 /// So many of the newest backups in a target have their times on record.
 pub const TIMES_MAX: usize = 12;
+/// The most slower timers on record for one target.
+const SLOWER_MAX: usize = 8;
 /// The longest path of a target on record, in bytes.
 const PLACE_BYTES_MAX: usize = 1000;
 
@@ -51,6 +53,9 @@ pub struct Target {
     pub failed: Option<Failure>,
     /// The seconds from one backup to the next, if a timer has named them.
     pub interval_s: Option<u64>,
+    /// The longer intervals that were named before a shorter one, from [`Level::BRANCHES`] on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub slower_s: BTreeSet<u64>,
     /// The nodes that have found backups at this path.
     pub seen_by: BTreeSet<NodeId>,
     /// What each node has last found at this path, from [`Level::BRANCHES`] on. Without a plan, each node may have a
@@ -268,6 +273,19 @@ impl Target {
             other.damage.clone_from(&look.damage);
         }
         self.looks.insert(node, look);
+    }
+
+    /// The interval that is due after a timer has named `interval_s`. A slower timer that takes turns with a faster one
+    /// must not hide that the faster one has died. Any other interval means that the operator has changed the timer.
+    pub(crate) fn interval_after(&mut self, interval_s: u64) -> u64 {
+        match self.interval_s {
+            Some(known) if known < interval_s && self.slower_s.contains(&interval_s) => return known,
+            Some(known) if known > interval_s && self.slower_s.len() < SLOWER_MAX => {
+                self.slower_s.insert(known);
+            }
+            _ => {}
+        }
+        interval_s
     }
 
     /// Records the end of a run.
