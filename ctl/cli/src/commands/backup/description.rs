@@ -1,19 +1,25 @@
 //! What a backup holds beside the blocks: the part of the cluster file that is about its volumes.
 
+use std::collections::BTreeMap;
+
+use blkrepl_api::security::ClientRole;
 use blkrepl_api::{Refusal, VolumeView};
 use blkrepl_backup::{Backup, Directory, Image};
+use blkrepl_cluster::Level;
 use blkrepl_host::console;
 
 use crate::commands::cluster_file::present::Present;
-use crate::commands::cluster_file::{Setup, print, read};
+use crate::commands::cluster_file::{Client, Setup, print, read};
 use crate::run::Invocation;
 
-/// Describes these volumes, their services, and what protects them.
+/// Describes these volumes, their services and owners, and what protects them.
 pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<String, Refusal> {
     let names = Vec::from_iter(views.iter().map(|view| &*view.name));
     let is_meant = |name: &String| names.contains(&&**name);
-    let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, .. } =
-        Present::with_volumes(invocation, &names)?.wished();
+    let present = Present::with_volumes(invocation, &names)?;
+    // An earlier release may not read a description with owners.
+    let has_owners = present.status.feature_level >= Level::BRANCHES.into();
+    let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, .. } = present.wished();
     volumes.retain(|name, _| is_meant(name));
     services.retain(|_, service| service.spec.volumes.iter().any(|used| is_meant(&used.name)));
     schedules.retain(|first, schedule| is_meant(first) || schedule.with.iter().any(is_meant));
@@ -29,8 +35,22 @@ pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<Strin
         schedules,
         plans,
         mirrors,
+        clients: if has_owners { provisioners(views) } else { BTreeMap::new() },
         ..Setup::default()
     })))
+}
+
+/// The provisioners that own some of these volumes.
+fn provisioners(views: &[&VolumeView]) -> BTreeMap<String, Client> {
+    let mut all = BTreeMap::<_, Client>::new();
+    for view in views {
+        if let Some(owner) = &view.life.owner {
+            let client = all.entry(owner.clone()).or_default();
+            client.role = Some(ClientRole::Provisioner);
+            client.owns.insert(view.name.clone());
+        }
+    }
+    all
 }
 
 /// What tells the volume's last restore in place from others: the name of the snapshot before it.

@@ -124,6 +124,11 @@ impl Restore<'_> {
             self.inherit(&mut wanted, setup.volumes.get(&image.volume), status);
             if self.args.names.is_none() {
                 self.enlarge(&mut wanted, status)?;
+                if status.volume(name).is_none()
+                    && let Some(owner) = setup.provisioners().get(name.as_str())
+                {
+                    lines.extend(self.give_to_owner(&mut wanted, owner));
+                }
             }
             let old = setup.volumes.get(&image.volume);
             let fill = Fill { original: Some(image.volume_id.clone()), ..self.new_fill(image) };

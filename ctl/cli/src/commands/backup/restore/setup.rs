@@ -6,6 +6,7 @@ use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::{self, PlanSpec};
+use blkrepl_api::security::ClientRole;
 use blkrepl_api::services::ServiceAction;
 use blkrepl_api::{NodeKind, NodeView, OptionsView, StatusView, labels, request};
 use blkrepl_backup::Owner;
@@ -54,6 +55,21 @@ impl Restore<'_> {
             .iter()
             .for_each(|(key, value)| _ = spec.labels.entry(key.clone()).or_insert(Some(value.clone())));
         inherit_wish(wanted, old, status);
+    }
+
+    /// Gives a volume that comes back under its name to its former `owner`, so that `apply --delete` spares it. Returns
+    /// a line for the operator if this cluster lacks that provisioner.
+    pub(super) fn give_to_owner(&self, wanted: &mut request::VolumeCreate, owner: &str) -> Option<String> {
+        let clients = self.invocation.ask(&request::Clients {}).unwrap_or_default();
+        if clients.iter().any(|client| client.name == owner && client.role == Some(ClientRole::Provisioner)) {
+            wanted.spec.owner.get_or_insert(owner.into());
+            return None;
+        }
+        Some(format!(
+            "volume {0} belonged to the provisioner {owner}, which this cluster lacks; when you have added it, type \
+             `blkrepl volume set {0} --owner {owner}`",
+            wanted.volume
+        ))
     }
 
     /// Creates the services and schedules that the cluster lacks. Adds the services that start to `starting`.
