@@ -10,6 +10,8 @@ use blkrepl_cluster::state::ancestry::MirrorPart;
 pub use blkrepl_cluster::state::ancestry::{Deed, Fork, Latest, Restored};
 use blkrepl_cluster::state::backups::Target;
 pub use blkrepl_cluster::state::backups::{Holding, Look, OpenFork, Removal, TIMES_MAX, place_of};
+use blkrepl_cluster::state::labels::Labels;
+use blkrepl_cluster::state::plans::BackupPlan;
 pub use blkrepl_cluster::state::protection::{Former, Guard, Guards, Had};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use serde::{Deserialize, Serialize};
@@ -57,6 +59,9 @@ pub struct TargetStatus {
     pub place: String,
     /// The plan that backs up there.
     pub plan: Option<String>,
+    /// The labels by which that plan chooses its volumes; absent if it names them.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub plan_labels: Labels,
     /// No backup is expected now: the volume is unfinished, or this site is not the source of its mirror.
     pub is_suspended: bool,
     /// How the last backups have gone.
@@ -169,8 +174,26 @@ impl AncestryView {
 
 /// True while no backup of a volume can be made, and none is expected.
 pub fn is_suspended(state: &ClusterState, volume: &VolumeRecord) -> bool {
-    volume.unfinished().is_some()
-        || state.mirror_of(volume.id).is_some_and(|(_, mirror)| mirror.role != Role::Source)
+    volume.unfinished().is_some() || is_left_to_source(state, volume)
+}
+
+fn is_left_to_source(state: &ClusterState, volume: &VolumeRecord) -> bool {
+    state.mirror_of(volume.id).is_some_and(|(_, mirror)| mirror.role != Role::Source)
+}
+
+/// The directories of a plan, each with the volumes that this site backs up there. A standby leaves its mirrored
+/// volumes to the source, and goes on with the others. A directory without others keeps its volumes, and waits.
+pub fn groups_here<'s>(
+    state: &'s ClusterState,
+    plan: &BackupPlan,
+) -> BTreeMap<String, Vec<&'s VolumeRecord>> {
+    let mut groups = state.planned_groups(plan);
+    for volumes in groups.values_mut() {
+        if !volumes.iter().all(|volume| is_left_to_source(state, volume)) {
+            volumes.retain(|volume| !is_left_to_source(state, volume));
+        }
+    }
+    groups
 }
 
 impl BackupStatus {
@@ -200,6 +223,7 @@ impl BackupStatus {
                 by_node.clear();
             }
             TargetStatus {
+                plan_labels: plans.get(&place).map(|(_, plan)| plan.labels.clone()).unwrap_or_default(),
                 seen_by,
                 by_node,
                 ..TargetStatus::of(place, plan, target, is_suspended(state, volume), now)
@@ -281,7 +305,16 @@ impl TargetStatus {
             interval_s,
             is_overdue: !is_suspended && last.zip(interval_s).is_some_and(is_late),
         };
-        Self { place, plan, is_suspended, runs, holding, seen_by: Vec::new(), by_node: BTreeMap::new() }
+        Self {
+            place,
+            plan,
+            plan_labels: Labels::new(),
+            is_suspended,
+            runs,
+            holding,
+            seen_by: Vec::new(),
+            by_node: BTreeMap::new(),
+        }
     }
 
     /// A node that has the directory, if some nodes have another one at its path.

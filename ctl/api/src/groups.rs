@@ -1,6 +1,6 @@
 //! Which volumes belong together. Advice about a volume names those that are backed up or restored with it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use blkrepl_cluster::state::NAME_LEN_MAX;
 
@@ -11,8 +11,8 @@ use crate::{StatusView, VolumeView};
 /// An index of a status. Without it, advice for each of many volumes would cost the square of their number.
 #[derive(Default)]
 pub struct Groups<'a> {
-    /// The names of all volumes.
-    names: BTreeSet<&'a str>,
+    /// All volumes, by their names.
+    volumes: BTreeMap<&'a str, &'a VolumeView>,
     /// The service of each volume.
     users: BTreeMap<&'a str, &'a ServiceView>,
     /// The names of the volumes that each plan covers.
@@ -21,6 +21,8 @@ pub struct Groups<'a> {
     by_place: BTreeMap<&'a str, Vec<(&'a VolumeView, &'a TargetStatus)>>,
     /// The names of the volumes that have lost the same backups.
     by_loss: BTreeMap<&'a str, Vec<&'a str>>,
+    /// The volumes that are missing from the group of each plan.
+    outside: BTreeMap<&'a str, Vec<&'a VolumeView>>,
 }
 
 /// The backups that a volume has lost, in words.
@@ -39,7 +41,7 @@ impl<'a> Groups<'a> {
             }
         }
         for volume in &status.volumes {
-            groups.names.insert(&volume.name);
+            groups.volumes.insert(&volume.name, volume);
             for target in volume.targets() {
                 if let Some(plan) = &target.plan {
                     groups.plans.entry(plan).or_default().push(&volume.name);
@@ -49,21 +51,39 @@ impl<'a> Groups<'a> {
             if let Some(lost) = lost_backups(volume) {
                 groups.by_loss.entry(lost).or_default().push(&volume.name);
             }
+            if let Some(plan) = volume.lost_protection.get(&Guard::Group) {
+                groups.outside.entry(&plan.words).or_default().push(volume);
+            }
         }
         groups
     }
 
     pub(crate) fn has(&self, volume: &str) -> bool {
-        self.names.contains(volume)
+        self.volumes.contains_key(volume)
     }
 
     pub(crate) fn service_of(&self, volume: &str) -> Option<&'a ServiceView> {
         self.users.get(volume).copied()
     }
 
-    /// The command that adds a volume to a plan; `None` if there is no such plan.
-    pub(crate) fn join_command(&self, plan: &str, volume: &str) -> Option<String> {
-        Some(format!("blkrepl backup plan {plan} --volumes {},{volume}", self.plans.get(plan)?.join(",")))
+    /// The names of the volumes that a plan covers.
+    pub(crate) fn covered_by(&self, plan: &str) -> &[&'a str] {
+        self.plans.get(plan).map_or(&[], Vec::as_slice)
+    }
+
+    /// The command that gives a plan all volumes that are missing from its group; `None` if there is no such plan. A
+    /// restored copy takes the place of its original, unless a service uses that. Also returns these originals.
+    pub(crate) fn join_command(&self, plan: &str) -> Option<(String, Vec<&'a str>)> {
+        let joining = self.outside.get(plan)?;
+        let is_replaced = |name: &&str| {
+            let id = self.volumes.get(name).map(|volume| &volume.id);
+            let mut originals = joining.iter().filter_map(|volume| volume.fill.as_ref()?.original.as_ref());
+            self.service_of(name).is_none() && originals.any(|original| Some(original) == id)
+        };
+        let (replaced, mut names): (Vec<_>, Vec<_>) =
+            self.plans.get(plan)?.iter().copied().partition(is_replaced);
+        names.extend(joining.iter().map(|volume| &*volume.name));
+        Some((format!("blkrepl backup plan {plan} --volumes {}", names.join(",")), replaced))
     }
 
     /// The command that moves the plan with this target to a volume, and the one volume that the plan covers now.
@@ -112,10 +132,23 @@ impl<'a> Groups<'a> {
         lost_backups(volume).and_then(|lost| self.by_loss.get(lost)).map_or(&[], Vec::as_slice)
     }
 
+    /// The volumes under whose names another cluster has backed up to this place, separated by commas.
+    pub(crate) fn with_foreign_fork(&self, place: &str) -> String {
+        let all = self.by_place.get(place).into_iter().flatten();
+        let forked =
+            all.filter(|(_, target)| target.holding.fork.as_ref().is_some_and(|fork| fork.is_foreign));
+        Vec::from_iter(forked.map(|(volume, _)| &*volume.name)).join(",")
+    }
+
     /// The volume, and those that have to go back with it: they are of its service or its plan, and in its backup.
     pub(crate) fn backed_up_with(&self, volume: &VolumeView, place: &str, time: u64) -> String {
         let user = self.service_of(&volume.name);
+        let is_suspended = volume.targets().iter().any(|target| target.is_suspended);
         let belongs = |(other, target): &&(&VolumeView, &TargetStatus)| {
+            // A standby cannot restore its mirrored volumes.
+            if target.is_suspended && !is_suspended && other.unfinished().is_none() {
+                return false;
+            }
             let is_used = user.is_some_and(|user| user.volumes.contains(&other.name));
             other.id == volume.id
                 || target.holding.times.contains(&time) && (is_used || target.plan.is_some())

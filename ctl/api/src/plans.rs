@@ -7,7 +7,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::backups::is_suspended;
+use crate::backups::{groups_here, is_suspended};
 use crate::keywords::is_off;
 use crate::labels::{self, Labels};
 use crate::protection::is_in_future;
@@ -288,7 +288,7 @@ pub fn flags(settings: &PlanSettings) -> String {
 impl PlanView {
     /// The view of a plan in a cluster state.
     pub fn of(state: &ClusterState, name: &str, plan: &BackupPlan) -> Self {
-        let groups = state.planned_groups(plan).into_iter().map(|(place, volumes)| {
+        let groups = groups_here(state, plan).into_iter().map(|(place, volumes)| {
             let targets = || volumes.iter().map(|volume| state.backups.get(&volume.id)?.by_place.get(&place));
             let is_common =
                 |time: &u64| targets().all(|target| target.is_some_and(|it| it.holding.times.contains(time)));

@@ -26,7 +26,7 @@ pub(super) fn of_volume(status: &StatusView, groups: &Groups<'_>, volume: &Volum
     let name = &volume.name;
     let mut found = Vec::new();
     let has_targets = status.feature_level >= Level::PLANS.into();
-    let forks = |_: &str, target: &TargetStatus| forked(status, volume, target);
+    let forks = |_: &str, target: &TargetStatus| forked(status, groups, volume, target);
     let rules: [Rule<'_>; 7] = [&forks, &damaged, &failed, &overdue, &missing, &rule_changed, &room_low];
     for rule in rules {
         let mut all = volume.targets().iter().filter_map(|target| Some((target, rule(name, target)?)));
@@ -85,8 +85,9 @@ pub fn on_node(node: Option<&String>) -> String {
 fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (String, Option<String>) {
     let name = &volume.name;
     let lost = &volume.lost_protection;
-    if let Some(join) = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words, name)) {
-        return (join, None);
+    if let Some((join, replaced)) = lost.get(&Guard::Group).and_then(|plan| groups.join_command(&plan.words))
+    {
+        return (join, (!replaced.is_empty()).then(|| replaced.join(",")));
     }
     let former = lost.get(&Guard::Backups).and_then(|had| had.former.as_ref());
     let Some(Former::Plan { name: plan, labels, settings }) = former else {
@@ -159,7 +160,12 @@ fn backup_command(name: &str, target: &TargetStatus) -> String {
     }
 }
 
-fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Option<Found> {
+fn forked(
+    status: &StatusView,
+    groups: &Groups<'_>,
+    volume: &VolumeView,
+    target: &TargetStatus,
+) -> Option<Found> {
     let name = &volume.name;
     let OpenFork { own, other, whole, is_foreign, more } = target.holding.fork.as_deref()?;
     if mirror_of(status, name).is_some_and(is_standby) {
@@ -183,18 +189,14 @@ fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Op
         }
         None => format!("`{}` saves this volume beside that backup", backup_command(name, target)),
     };
-    if *is_foreign {
-        let text =
-            format!("another cluster has backed up a volume named {name} to {}: {other}", target.place);
-        let advice = format!(
-            "if that cluster still runs, give each cluster a directory of its own. Or else, {advice}"
-        );
-        return Some((K::BackupsForked, text, advice));
-    }
     // Only the source of a mirror restores.
     let restore = match whole {
         Some(whole) if !target.is_suspended => {
-            let restore = format!("blkrepl restore --from {place} --at {whole} --exactly --in-place");
+            let mut restore = format!("blkrepl restore --from {place} --at {whole} --exactly --in-place");
+            if *is_foreign {
+                // Only `--as` confirms that another cluster's volumes may overwrite these.
+                restore += &format!(" --volume {0} --as {0}", groups.with_foreign_fork(&target.place));
+            }
             if is_lost(status, volume) {
                 format!("; if that backup is right and no copy comes back, `{restore} --lost`")
             } else if volume.serving {
@@ -205,6 +207,12 @@ fn forked(status: &StatusView, volume: &VolumeView, target: &TargetStatus) -> Op
         }
         _ => String::new(),
     };
+    if *is_foreign {
+        let text =
+            format!("another cluster has backed up a volume named {name} to {}: {other}", target.place);
+        let apart = "if that cluster still runs, give each cluster a directory of its own";
+        return Some((K::BackupsForked, text, format!("{apart}. Or else, {advice}{restore}")));
+    }
     Some((K::BackupsForked, text, advice + &restore))
 }
 
@@ -297,8 +305,28 @@ fn missing(name: &str, target: &TargetStatus) -> Option<Found> {
     Some((K::BackupMissing, text, advice.into()))
 }
 
+/// The commands that give a `plan` the `lacking` volumes of a service, and take no other volume from that plan.
+fn widen_plan(
+    groups: &Groups<'_>,
+    plan: &str,
+    target: &TargetStatus,
+    service: &ServiceView,
+    lacking: &str,
+) -> String {
+    let covered = groups.covered_by(plan);
+    if !target.plan_labels.is_empty() {
+        let labels = quoted(&labels::text(&target.plan_labels));
+        let label = |volume| format!("`blkrepl volume set {volume} --label {labels}`");
+        Vec::from_iter(lacking.split(',').map(label)).join(", ")
+    } else if covered.iter().all(|volume| service.volumes.iter().any(|used| used == volume)) {
+        format!("`blkrepl backup plan {plan} --service {}`", service.name)
+    } else {
+        format!("`blkrepl backup plan {plan} --volumes {},{lacking}`", covered.join(","))
+    }
+}
+
 /// The finding about a service whose backups, schedule or mirror do not have all its volumes at one instant.
-pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<Found> {
+pub(super) fn of_service(status: &StatusView, groups: &Groups<'_>, service: &ServiceView) -> Option<Found> {
     if service.volumes.len() < 2 || status.feature_level < K::HalfProtected.level().into() {
         return None;
     }
@@ -330,7 +358,7 @@ pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<F
         Some(match &target.plan {
             Some(plan) => (
                 format!("backup plan {plan} lacks {names}"),
-                format!("`blkrepl backup plan {plan} --service {name}`"),
+                widen_plan(groups, plan, target, service, &names),
             ),
             None => (
                 format!("the backups in {place} lack {names}"),
@@ -362,9 +390,12 @@ pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<F
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_cluster::fill::Fill;
+
     use super::*;
     use crate::fixture::{cluster, mirror, protect};
     use crate::mirrors::MirrorRole;
+    use crate::snapshots::PointId;
 
     #[test]
     fn a_plan_that_has_only_some_volumes_of_a_mirror_leaves_the_others_unprotected() {
@@ -386,9 +417,14 @@ mod tests {
         let mut status = super::super::samples::with(Some(K::BackupsForked));
         let advice = |status: &StatusView| {
             let volume = status.volumes.iter().find(|volume| !volume.targets().is_empty()).unwrap();
-            forked(status, volume, &volume.targets()[0]).unwrap().2
+            forked(status, &Groups::of(status), volume, &volume.targets()[0]).unwrap().2
         };
         assert!(advice(&status).contains("; if that backup is right, `blkrepl restore"));
+        let mut rebuilt = status.clone();
+        for backup in rebuilt.volumes.iter_mut().filter_map(|volume| volume.backup.as_mut()) {
+            backup.targets[0].holding.fork.iter_mut().for_each(|fork| fork.is_foreign = true);
+        }
+        assert!(advice(&rebuilt).ends_with("--in-place --volume v00 --as v00`"), "{}", advice(&rebuilt));
         status.volumes.iter_mut().for_each(|volume| volume.serving = false);
         assert!(advice(&status).contains("have the volume served, and then"));
         status.nodes.iter_mut().for_each(|node| node.reachable = false);
@@ -408,6 +444,26 @@ mod tests {
         assert!(advice(&status).contains("`blkrepl backup plan v00-new --volumes v00,v01 --to DIR`"));
         status.volumes[0].lost_protection.insert(Guard::Group, String::from("v00").into());
         assert!(advice(&status).ends_with(": `blkrepl backup plan v00 --volumes v02,v00`"));
+    }
+
+    #[test]
+    fn restored_copies_of_a_group_get_one_advice_that_takes_the_plan_from_their_originals() {
+        let mut status = cluster(4);
+        for n in 0..2 {
+            protect(&mut status.volumes[n]);
+            status.volumes[n].backup.as_mut().unwrap().targets[0].plan = Some("shop".into());
+            status.volumes[n].id = n.to_string();
+            let copy = &mut status.volumes[n + 2];
+            copy.fill = Some(Fill { original: Some(n.to_string()), ..Fill::new(PointId(1), String::new()) });
+            copy.lost_protection.insert(Guard::Group, String::from("shop").into());
+        }
+        for copy in &status.volumes[2..] {
+            let advice = lost(&Groups::of(&status), copy).unwrap().2;
+            assert!(
+                advice.contains("shop --volumes v02,v03`; that takes the plan from volume v00,v01"),
+                "{advice}"
+            );
+        }
     }
 
     #[test]

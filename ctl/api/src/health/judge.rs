@@ -154,7 +154,7 @@ impl Judge<'_> {
                 Some(instances) => self.every_node(service, instances),
                 None => self.service(service),
             }
-            if let Some((kind, text, advice)) = super::backups::of_service(status, service) {
+            if let Some((kind, text, advice)) = super::backups::of_service(status, &self.groups, service) {
                 self.add(kind, &service.name, text, advice);
             }
         }

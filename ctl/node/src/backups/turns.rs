@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blkrepl_api::backups::is_suspended;
+use blkrepl_api::backups::{groups_here, is_suspended};
 use blkrepl_api::plans::{PlanView, is_due};
 use blkrepl_api::request::JobEnd;
 use blkrepl_cluster::fill::Fill;
@@ -44,7 +44,7 @@ pub(crate) struct Situation {
 impl Situation {
     /// `None` if the plan has nothing to back up.
     pub(crate) fn of(state: &ClusterState, plan: &BackupPlan, now: u64) -> Option<Self> {
-        let groups = state.planned_groups(plan).into_values();
+        let groups = groups_here(state, plan).into_values();
         let active = groups.filter(|group| !group.iter().any(|volume| is_suspended(state, volume))).flatten();
         let (names, volumes): (BTreeSet<_>, _) =
             active.map(|it| (&it.name, (it.id, it.fill.clone()))).unzip();

@@ -41,22 +41,28 @@ pub(super) fn follow_volume(
     }
 }
 
-/// The plan with this name is about to become `new`. The volumes that it leaves out should still get backups, unless it
-/// goes to a volume that has taken their place.
+/// The plan with this name is about to become `new`. Each volume that it leaves out should still get backups, unless
+/// the plan goes to the volume that has taken its place.
 pub(super) fn follow_plan(state: &mut ClusterState, name: &str, new: &BackupPlan) {
     if state.level < Level::BRANCHES {
         return;
     }
     let Some(old) = state.plans.by_name.get(name) else { return };
     let covers = |plan, volume: &VolumeRecord| state.planned_place(plan, volume).is_some();
-    let is_heir = |volume: &VolumeRecord| {
+    let is_heir = |volume: &&VolumeRecord| {
         let lost = state.protection.lost.get(&volume.id);
         lost.is_some_and(|lost| lost.contains_key(&Guard::Backups)) && !covers(old, volume)
     };
-    if state.planned_groups(new).into_values().flatten().any(is_heir) {
+    let heirs = Vec::from_iter(state.planned_groups(new).into_values().flatten().filter(is_heir));
+    if old.volumes.len() == 1 && new.volumes.len() == 1 && !heirs.is_empty() {
         return;
     }
-    let left = state.planned_groups(old).into_values().flatten().filter(|volume| !covers(new, volume));
+    let ids = Vec::from_iter(heirs.iter().map(|heir| heir.id));
+    let renamed =
+        BTreeSet::from_iter(heirs.iter().flat_map(|heir| state.protection.predecessors(&heir.name)));
+    let has_heir = |id| renamed.contains(&id) || state.is_replaced(id, &ids);
+    let covered = state.planned_groups(old).into_values().flatten();
+    let left = covered.filter(|volume| !covers(new, volume) && !has_heir(volume.id));
     for (id, guards) in Vec::from_iter(left.map(|volume| (volume.id, backups_of(state, volume)))) {
         state.protection.expect(id, guards);
     }
@@ -128,10 +134,16 @@ pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
     let Some(outline) = &mirror.roster.far else { return };
     let told = |key| outline.volumes.iter().find(|volume| volume.key == key).map(|volume| &volume.guards);
     let had = |words: &str, former| Had { words: format!("{words} at the far site"), former };
+    // A mirror carries no labels. So a plan by label that shares its target with the far site may cover nothing here.
+    let is_shared =
+        |plan: &BackupPlan| outline.site.as_ref().is_some_and(|site| site.marks.contains(&plan.mark));
+    let by_label = state.plans.by_name.iter().find(|(_, plan)| !plan.labels.is_empty() && is_shared(plan));
+    let by_label = by_label.map(|(name, plan)| Former::of_plan(name, &plan.labels, &plan.settings));
     for (key, id) in mirror.keyed() {
         let Some(far) = told(key) else { continue };
         let plan = far.plan.clone().map(|(every_s, keep)| {
-            Former::of_plan("", &Labels::new(), &PlanSettings { every_s, keep, ..PlanSettings::default() })
+            let settings = PlanSettings { every_s, keep, ..PlanSettings::default() };
+            by_label.clone().unwrap_or_else(|| Former::of_plan("", &Labels::new(), &settings))
         });
         let schedule = far.schedule.as_ref().map(|(keep, _)| {
             let is_with = |other| other != key && told(other).is_some_and(|its| its.schedule == far.schedule);
@@ -175,6 +187,7 @@ mod tests {
     use crate::service::{ServiceOp, ServiceSpec, VolumeUse};
     use crate::state::fill::Fill;
     use crate::state::findings::{FindingKey, FindingKind, HealthOp, Subject};
+    use crate::state::labels::LabelOp;
     use crate::state::plans::PlanOp;
 
     const COPY: VolumeId = VolumeId(8);
@@ -229,6 +242,26 @@ mod tests {
         assert_eq!(lost(&c), [(VOL, "the backup plan a to /a".into())]);
         c.must(plan("a", VOL));
         assert_eq!(lost(&c), []);
+    }
+
+    #[test]
+    fn a_plan_that_follows_one_volume_to_a_new_label_does_not_drop_another_silently() {
+        let mut c = cluster();
+        let labels = |tier: &str| Labels::from([("tier".into(), tier.into())]);
+        let by_label = |tier| {
+            let settings = PlanSettings { to: "/a".into(), ..Default::default() };
+            let plan = BackupPlan { labels: labels(tier), settings, ..Default::default() };
+            ClusterOp::Plan(PlanOp::Set("a".into(), Box::new(plan)))
+        };
+        let label = |volume, tier: &str| {
+            ClusterOp::Label(LabelOp { volume, change: [("tier".into(), Some(tier.into()))].into() })
+        };
+        for op in [label(VOL, "gold"), label(COPY, "gold"), by_label("gold"), label(VOL, "daily")] {
+            c.must(op);
+        }
+        assert_eq!(lost(&c), [(VOL, "the backup plan a to /a/vol0".into())]);
+        c.must(by_label("daily"));
+        assert_eq!(lost(&c), [(COPY, "the backup plan a to /a/copy".into())]);
     }
 
     #[test]

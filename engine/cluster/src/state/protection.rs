@@ -225,14 +225,15 @@ impl ClusterState {
         guards
     }
 
-    /// True if a volume that has `left` a service is replaced by one of those `added`: by its clone or restored copy,
-    /// its original, or another copy of that. Any other volume has other data, so `left` still needs its protection.
+    /// True if a volume that has `left` a service or plan is replaced by one of those `added`: by its copy, its
+    /// original, or another copy of that. Any other volume has other data, so `left` still needs its protection.
     pub(crate) fn is_replaced(&self, left: VolumeId, added: &[VolumeId]) -> bool {
         let kin = |id: VolumeId| {
             let original = self.volumes.get(&id).and_then(|volume| volume.fill.as_ref()?.original.clone());
             BTreeSet::from_iter(original.into_iter().chain([id.to_string()]))
         };
-        added.iter().any(|id| !kin(*id).is_disjoint(&kin(left)))
+        let own = kin(left);
+        added.iter().any(|id| !kin(*id).is_disjoint(&own))
     }
 
     /// A mirror has followed its service from the `old` volumes to the `new` ones.

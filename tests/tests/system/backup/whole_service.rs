@@ -22,9 +22,7 @@ fn half_a_service_is_a_finding_and_protection_follows_the_service() {
         cluster.must(&format!("volume create logs --size {MIB} --label app=logs"))?;
         describe_shop(cluster, "update", &["logs", "vol0", "wal"])?;
         json(command(cluster, "n1", &top.join("all"), "backup plan all --label app=logs --to DIR"))?;
-        findings(cluster, &["half_protected"])?;
-        cluster.must("volume set vol0 --label app=logs")?;
-        cluster.must("volume set wal --label app=logs")?;
+        follow(cluster, text(&findings(cluster, &["half_protected"])?[0]["advice"]))?;
         findings(cluster, &[])?;
         for dir in [dir, &top.join("all/shop")] {
             ensure!(

@@ -49,6 +49,64 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
 }
 
 #[test]
+fn a_standby_backs_up_its_own_volume_which_returns_to_its_provisioner() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_own", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_own", [near, far], MIB, |fleet| {
+        let dir = fleet.home("backups").display().to_string();
+        near.must(fleet, &format!("client add ci --role provisioner --dir {}", fleet.home("ci").display()))?;
+        near.must(fleet, "volume create files --size 1MiB")?;
+        near.must(fleet, "volume set files --owner ci")?;
+        near.must(fleet, &format!("backup plan night --volumes db,wal,files --to {dir} --every 366d"))?;
+        wait_finding(fleet, near, "backup_missing", false)?;
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        wait_for("the switch", SYNC_LIMIT, || near.must(fleet, "mirror switch shop --yes"))?;
+        near.wait_role(fleet, "standby")?;
+        let taken: Value = serde_json::from_str(&near.must(fleet, "backup run night --json")?.stdout)?;
+        let files = Vec::from_iter(items(&taken[0]["volumes"]).iter().map(|image| text(&image["file"])));
+        ensure!(matches!(files[..], [only] if only.starts_with("files@")), "{taken}");
+
+        wait_for("the deletion", SYNC_LIMIT, || near.must(fleet, "volume delete files --yes"))?;
+        near.must(fleet, &format!("restore --from {dir} --volume files"))?;
+        let file = near.must(fleet, "export")?.stdout;
+        ensure!(file.contains(r#"owns = ["files"]"#), "{file}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_plan_by_label_shares_the_far_sites_target_and_only_lacks_the_labels_after_a_switch() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("mirror_label", &reason);
+    }
+    let near = Site::NEAR_ALONE;
+    let far = Site::FAR_ALONE;
+    with_sites("mirror_label", [near, far], MIB, |fleet| {
+        let plan =
+            format!("backup plan gold --label tier=gold --to {} --every 366d", fleet.home("gold").display());
+        let labels = ["db", "wal"].map(|volume| format!("volume set {volume} --label tier=gold"));
+        labels.iter().try_for_each(|line| near.must(fleet, line).map(drop))?;
+        near.must(fleet, &plan)?;
+        near.mirror_to(fleet, far, "--every 1s", "")?;
+        wait_finding(fleet, near, "backup_missing", false)?;
+        far.must(fleet, &plan)?;
+        wait_for("the switch", SYNC_LIMIT, || near.must(fleet, "mirror switch shop --yes"))?;
+        far.wait_role(fleet, "source")?;
+        wait_finding(fleet, far, "protection_lost", true)?;
+        let health = far.ask(fleet, "health")?.stdout;
+        for line in &labels {
+            ensure!(health.contains(&format!("`blkrepl {line}`")), "{health}");
+            far.must(fleet, line)?;
+        }
+        wait_finding(fleet, far, "protection_lost", false)?;
+        far.must(fleet, "backup run gold").map(drop)
+    });
+}
+
+#[test]
 fn a_site_that_is_the_source_again_backs_up_what_the_far_site_has_restored() {
     if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
         return skipped("mirror_back", &reason);

@@ -92,12 +92,10 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     };
     cluster.submit(op(mark)).await?;
     let mut text = spec.summary("the cluster backs up", "keeps");
-    let left = old
-        .filter(|old| plan.labels.is_empty() && old.settings.to == to)
-        .into_iter()
-        .flat_map(|old| &old.volumes);
+    let covered = old.filter(|old| old.settings.to == to).map(|old| state.planned_groups(old));
+    let covered = covered.unwrap_or_default().into_values().flatten();
     let left =
-        left.filter(|id| !plan.volumes.contains(id)).filter_map(|id| Some(&state.volumes.get(id)?.name));
+        covered.filter(|volume| state.planned_place(&plan, volume).is_none()).map(|volume| &volume.name);
     if let left @ [_, ..] = &Vec::from_iter(left)[..] {
         text += &format!(
             "\nTHE PLAN NO LONGER BACKS UP {0}, and no rule removes the backups that have {0}; `blkrepl backup delete` \
@@ -169,9 +167,13 @@ async fn claim(cluster: &Cluster, plan: &BackupPlan, is_replaced: bool) -> Resul
 }
 
 /// Whether a `mark` is the far site's; `None` if the plan has no mirrored volume. A site of an earlier release cannot
-/// tell, and is believed.
+/// tell, and is believed. A mirror carries no labels, so a plan that covers nothing yet may be meant for any mirror.
 fn is_of_far_site(state: &ClusterState, plan: &BackupPlan, mark: &str) -> Option<bool> {
-    let mirrors = state.planned_groups(plan).into_values().flatten().filter_map(|it| state.mirror_of(it.id));
+    let mut volumes = Vec::from_iter(state.planned_groups(plan).into_values().flatten());
+    if volumes.is_empty() {
+        volumes.extend(state.volumes.values());
+    }
+    let mirrors = volumes.iter().filter_map(|it| state.mirror_of(it.id));
     let has_it =
         |site: &OutlinedSite| site.marks.contains(mark) || backup_target::is_of(mark, site.cluster.0);
     let paired = mirrors.filter(|(_, mirror)| !mirror.far.nodes.is_empty());
