@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blkrepl_cluster::state::NAME_LEN_MAX;
 
 use crate::backups::{Guard, TargetStatus};
+use crate::labels::Labels;
 use crate::services::ServiceView;
 use crate::{StatusView, VolumeView};
 
@@ -69,6 +70,12 @@ impl<'a> Groups<'a> {
     /// The names of the volumes that a plan covers.
     pub(crate) fn covered_by(&self, plan: &str) -> &[&'a str] {
         self.plans.get(plan).map_or(&[], Vec::as_slice)
+    }
+
+    /// The labels by which a plan chooses its volumes, if it covers any volume.
+    pub(crate) fn labels_of(&self, plan: &str) -> Option<&'a Labels> {
+        let targets = self.volumes.get(self.covered_by(plan).first()?)?.targets();
+        Some(&targets.iter().find(|target| target.plan.as_deref() == Some(plan))?.plan_labels)
     }
 
     /// The command that gives a plan all volumes that are missing from its group; `None` if there is no such plan. A

@@ -100,8 +100,12 @@ fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (Stri
             _ => (groups.plan_command(name, group) + &flags, None),
         };
     }
+    // The plan may go on with other volumes, and must not lose those.
+    let labels = groups.labels_of(plan).unwrap_or(labels);
     let text = quoted(&labels::text(labels));
-    if labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)) {
+    if labels.is_empty() {
+        (groups.plan_command(name, group) + &flags, None)
+    } else if labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)) {
         (format!("blkrepl backup plan {plan} --label {text} --to DIR{flags}"), None)
     } else {
         (format!("blkrepl volume set {name} --label {text}"), None)
@@ -486,7 +490,7 @@ mod tests {
 
     #[test]
     fn the_advice_after_a_lost_plan_with_a_label_keeps_the_label() {
-        let mut status = cluster(1);
+        let mut status = cluster(2);
         let labels = labels::parse_new("tier=gold").unwrap();
         let former = Some(Former::of_plan("gold", &labels, &plans::PlanSettings::default()));
         status.volumes[0].lost_protection.insert(Guard::Backups, Had { words: String::new(), former });
@@ -494,6 +498,13 @@ mod tests {
         assert!(advice(&status).ends_with("`blkrepl volume set v00 --label tier=gold`"));
         status.volumes[0].labels = labels;
         assert!(advice(&status).ends_with("`blkrepl backup plan gold --label tier=gold --to DIR`"));
+
+        protect(&mut status.volumes[1]);
+        status.volumes[1].backup.as_mut().unwrap().targets[0].plan = Some("gold".into());
+        assert!(advice(&status).ends_with("`blkrepl backup plan v00 --to DIR`"));
+        let daily = labels::parse_new("tier=daily").unwrap();
+        status.volumes[1].backup.as_mut().unwrap().targets[0].plan_labels = daily;
+        assert!(advice(&status).ends_with("`blkrepl volume set v00 --label tier=daily`"));
     }
 
     #[test]
