@@ -202,6 +202,8 @@ fn random_requests_are_answered_correctly_while_the_secondary_goes_and_comes() {
         step(name, &format!("seed {seed}"));
         let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
         let away = cluster.secondary()?;
+        // A replica joins only if it answers within 32 budgets, which so many requests on a busy machine can exceed.
+        cluster.must("volume set vol0 --resync-latency 100ms")?;
         let addresses = [Address::parse(primary.unix()?)?, Address::parse(primary.tcp()?)?];
         let stop = AtomicBool::new(false);
         let losses = depth::rounds(LOSSES);

@@ -15,6 +15,7 @@ mod power;
 mod random;
 mod scenarios;
 mod scenarios_ailing;
+mod scenarios_behind;
 mod scenarios_budget;
 mod scenarios_doubt;
 mod scenarios_equal;

@@ -16,12 +16,14 @@
 //!
 //! The same code makes the members equal after a promotion [R11]. No resync begins until all members are equal.
 
+mod backlog;
 mod chunk;
 mod stall_limit;
 mod turn;
 
 use std::collections::BTreeMap;
 
+use self::backlog::Backlog;
 use self::chunk::Chunk;
 use super::Primary;
 use super::handover::Handover;
@@ -37,11 +39,6 @@ use crate::types::{
     ResyncProgress, ResyncWait, SuperblockTrust,
 };
 use crate::wire::{BaseContent, PeerMsg, PeerReport, RunsKind, SessionId, WriteSeq};
-
-/// The limit on unacknowledged live writes (client writes forwarded during a resync) per target, in resync windows: 32
-/// MiB by default. Further writes are not sent to the target, and their dirty bits stay set. A target in the ack set
-/// has no such limit, because clients wait for it.
-const LIVE_WINDOWS_MAX: u64 = 8;
 
 /// After this many further rounds over the dirty bitmap, the target is due to enter the ack set, so that client writes
 /// wait for it. One round does not show that the target falls behind: a chunk ends early at a block that a client write
@@ -99,9 +96,7 @@ pub(crate) struct ResyncTarget {
     /// target gets no new chunks until they have arrived.
     pub(super) owed: BTreeMap<u64, Nanos>,
     pub(super) live: BTreeMap<u64, WriteSeq>,
-    /// The live writes that the target has not acknowledged, with their blocks and the times when they were sent.
-    pub(super) unanswered: BTreeMap<WriteSeq, (BlockRange, Nanos)>,
-    unanswered_bytes: u64,
+    backlog: Backlog,
     /// The target must acknowledge every write up to this number before it is asked to flush for its join.
     joins_after: WriteSeq,
     /// The target answers too slowly to enter the ack set. No further client writes are forwarded to it until it has
@@ -414,8 +409,7 @@ impl Primary {
             requests: BTreeMap::new(),
             owed: BTreeMap::new(),
             live: BTreeMap::new(),
-            unanswered: BTreeMap::new(),
-            unanswered_bytes: 0,
+            backlog: Backlog::new(),
             joins_after: WriteSeq(0),
             catching_up: false,
             one_by_one: BlockRange::default(),
@@ -463,15 +457,11 @@ impl Primary {
 
     /// Sends a client's write to a target while it is being resynced.
     pub(super) fn send_live(&mut self, local: &mut Local, seq: WriteSeq, node: NodeId) {
-        let block_size = u64::from(local.geometry.block_size());
-        let room_max = u64::from(local.settings().resync_window_bytes) * LIVE_WINDOWS_MAX;
-        let now = local.now;
+        let window = u64::from(local.settings().resync_window_bytes / local.geometry.block_size());
         let waited_for = self.acks.contains_key(&node);
         let target = self.targets.get_mut(&node).expect("a replica in resync is a target");
         let blocks = self.parts[&seq].blocks;
-        let bytes = blocks.count * block_size;
-        debug_assert!(!target.unanswered.contains_key(&seq), "a live write is counted twice");
-        let room = target.unanswered_bytes + bytes <= room_max;
+        let room = target.backlog.has_room(blocks, window);
         let send = waited_for || (target.copies() && room && !target.catching_up);
         if !send || !self.send_part(local, seq, node) {
             // This write is not sent, so the answer to an older write must not clear the dirty bits of these blocks
@@ -479,8 +469,7 @@ impl Primary {
             return self.forget_live(node, blocks);
         }
         let target = self.targets.get_mut(&node).expect("a replica in resync is a target");
-        target.unanswered.insert(seq, (blocks, now));
-        target.unanswered_bytes += bytes;
+        target.backlog.sent(seq, blocks, local.now);
         // Track only the dirty blocks of the write: few for a member, all for a replica outside the in-sync set.
         let lacking = local.metadata.dirty(target.slot);
         for block in blocks.iter().filter(|block| lacking.is_some_and(|bitmap| bitmap.get(block.0))) {
@@ -513,15 +502,9 @@ impl Primary {
     /// A target has committed a live write: clears the dirty bit of each block for which that write is still the newest
     /// [R21].
     pub(super) fn live_acked(&mut self, local: &mut Local, node: NodeId, seq: WriteSeq) {
-        let block_size = u64::from(local.geometry.block_size());
+        let budget = local.settings().resync_latency_budget;
         let Some(target) = self.targets.get_mut(&node) else { return };
-        let Some((blocks, _)) = target.unanswered.remove(&seq) else { return };
-        target.unanswered_bytes -= blocks.count * block_size;
-        debug_assert_eq!(
-            target.unanswered.is_empty(),
-            target.unanswered_bytes == 0,
-            "live writes are miscounted"
-        );
+        let Some(blocks) = target.backlog.answered(seq, local.now, budget) else { return };
         let newest: Vec<u64> = target
             .live
             .range(blocks.start.0..blocks.end())
@@ -555,7 +538,7 @@ impl Primary {
             TargetPhase::Copying if target.catching_up => self.caught_up(local, node),
             TargetPhase::Draining => {
                 let after = target.joins_after;
-                let missing = target.unanswered.keys().next().is_some_and(|first| *first <= after);
+                let missing = target.backlog.oldest().is_some_and(|(first, _)| first <= after);
                 if !missing && brought {
                     self.flush_joiner(local, node, last);
                 }

@@ -12,8 +12,9 @@
 //!
 //! The target then gets no new chunks until it has answered the abandoned requests, and no client waits for these
 //! answers. So a hung target delays clients by one latency budget. A joiner that is only slow gets twice the time at
-//! its next try, so that its resync can end. After [`JOIN_TRIES_MAX`] tries it gets a backoff, like any replica that
-//! stalled clients.
+//! its next try, so that its resync can end. That try begins once the joiner has answered everything, because further
+//! rounds would not help a target that has fallen behind. After [`JOIN_TRIES_MAX`] tries it gets a backoff, like any
+//! replica that stalled clients.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ const JOIN_TRIES_MAX: u32 = 6;
 impl ResyncTarget {
     /// True if the target has no overdue answers, so that a client would wait for only one round trip.
     pub(super) fn keeps_up(&self, now: Nanos, budget: Duration) -> bool {
-        let oldest = self.unanswered.values().next().map(|(_, sent)| *sent);
+        let oldest = self.backlog.oldest().map(|(_, sent)| sent);
         let late =
             if self.catching_up { oldest.is_some() } else { oldest.is_some_and(|at| now.since(at) > budget) };
         self.owed.is_empty() && !late
@@ -129,7 +130,6 @@ impl Primary {
             target.owed.insert(id, now);
         }
         target.phase = TargetPhase::Copying;
-        target.rounds = 0;
         self.refresh_acks(local);
     }
 
