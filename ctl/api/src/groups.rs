@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_cluster::state::NAME_LEN_MAX;
 
-use crate::backups::{Guard, TargetStatus};
+use crate::backups::{Guard, Had, TargetStatus};
 use crate::labels::Labels;
 use crate::services::ServiceView;
 use crate::{StatusView, VolumeView};
@@ -22,6 +22,8 @@ pub struct Groups<'a> {
     by_place: BTreeMap<&'a str, Vec<(&'a VolumeView, &'a TargetStatus)>>,
     /// The names of the volumes that have lost the same backups.
     by_loss: BTreeMap<&'a str, Vec<&'a str>>,
+    /// The names of the volumes that have lost the same mirror.
+    by_lost_mirror: BTreeMap<&'a str, Vec<&'a str>>,
     /// The volumes that are missing from the group of each plan.
     outside: BTreeMap<&'a str, Vec<&'a VolumeView>>,
 }
@@ -51,6 +53,9 @@ impl<'a> Groups<'a> {
             }
             if let Some(lost) = lost_backups(volume) {
                 groups.by_loss.entry(lost).or_default().push(&volume.name);
+            }
+            if let Some(mirror) = volume.lost_protection.get(&Guard::Mirror) {
+                groups.by_lost_mirror.entry(&mirror.words).or_default().push(&volume.name);
             }
             if let Some(plan) = volume.lost_protection.get(&Guard::Group) {
                 groups.outside.entry(&plan.words).or_default().push(volume);
@@ -137,6 +142,11 @@ impl<'a> Groups<'a> {
     /// The volumes that have lost the same backups as this one, including it.
     pub(crate) fn lost_with(&self, volume: &VolumeView) -> &[&'a str] {
         lost_backups(volume).and_then(|lost| self.by_loss.get(lost)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The volumes that have lost this mirror.
+    pub(crate) fn without_mirror(&self, mirror: &Had) -> &[&'a str] {
+        self.by_lost_mirror.get(&*mirror.words).map_or(&[], Vec::as_slice)
     }
 
     /// The volumes under whose names another cluster has backed up to this place, separated by commas.

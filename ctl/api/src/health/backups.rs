@@ -112,11 +112,16 @@ fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (Stri
     }
 }
 
+/// The `volumes` that have lost something together, if that was at one instant. Or else the volume `alone`.
+fn one_group<'a>(volumes: &'a [&'a str], alone: &'a [&'a str]) -> &'a [&'a str] {
+    if (1..=GROUP_MAX).contains(&volumes.len()) { volumes } else { alone }
+}
+
 fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let name = &volume.name;
     let lost = &volume.lost_protection;
-    let group = groups.lost_with(volume);
-    let group = if (1..=GROUP_MAX).contains(&group.len()) { group } else { &[name.as_str()] };
+    let alone = [name.as_str()];
+    let group = one_group(groups.lost_with(volume), &alone);
     let (same_plan, taken_from) = plan_again(groups, volume, group);
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
         (Guard::Backups | Guard::Group, _) => same_plan.clone(),
@@ -136,7 +141,7 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
         }
         (Guard::Mirror, _) => match groups.service_of(name) {
             Some(service) => format!("blkrepl mirror create NAME --service {}", service.name),
-            None => format!("blkrepl mirror create NAME --volumes {}", group.join(",")),
+            None => format!("blkrepl mirror create NAME --volumes {}", one_group(groups.without_mirror(had), &alone).join(",")),
         },
         (Guard::Grants, _) => format!("blkrepl volume grant {name} --to HOST"),
     };
@@ -448,6 +453,16 @@ mod tests {
         assert!(advice(&status).contains("`blkrepl backup plan v00-new --volumes v00,v01 --to DIR`"));
         status.volumes[0].lost_protection.insert(Guard::Group, String::from("v00").into());
         assert!(advice(&status).ends_with(": `blkrepl backup plan v00 --volumes v02,v00`"));
+    }
+
+    #[test]
+    fn the_advice_after_a_lost_mirror_names_the_volumes_of_that_mirror() {
+        let mut status = cluster(3);
+        for (volume, mirror) in status.volumes.iter_mut().zip(["a", "b", "a"]) {
+            volume.lost_protection.insert(Guard::Mirror, format!("the mirror {mirror}").into());
+        }
+        let advice = lost(&Groups::of(&status), &status.volumes[0]).unwrap().2;
+        assert!(advice.ends_with("`blkrepl mirror create NAME --volumes v00,v02`"), "{advice}");
     }
 
     #[test]

@@ -57,10 +57,10 @@ pub(super) fn follow_plan(state: &mut ClusterState, name: &str, new: &BackupPlan
     if old.volumes.len() == 1 && new.volumes.len() == 1 && !heirs.is_empty() {
         return;
     }
-    let ids = Vec::from_iter(heirs.iter().map(|heir| heir.id));
+    let kin = state.kin(&Vec::from_iter(heirs.iter().map(|heir| heir.id)));
     let renamed =
         BTreeSet::from_iter(heirs.iter().flat_map(|heir| state.protection.predecessors(&heir.name)));
-    let has_heir = |id| renamed.contains(&id) || state.is_replaced(id, &ids);
+    let has_heir = |id| renamed.contains(&id) || state.is_replaced(id, &kin);
     let covered = state.planned_groups(old).into_values().flatten();
     let left = covered.filter(|volume| !covers(new, volume) && !has_heir(volume.id));
     for (id, guards) in Vec::from_iter(left.map(|volume| (volume.id, backups_of(state, volume)))) {
@@ -112,8 +112,9 @@ pub(super) fn follow_services(state: &mut ClusterState, earlier: &BTreeMap<Strin
             with.extend(new.difference(&old).cloned());
         }
         // The plans and schedules of a service drop the volumes that it gives up, unless it has none left.
+        let kin = state.kin(&added);
         for id in left {
-            if !new.is_empty() && !state.is_replaced(id, &added) {
+            if !new.is_empty() && !state.is_replaced(id, &kin) {
                 let guards = kept_alone(state, &state.volumes[&id]);
                 state.protection.expect(id, guards);
             }

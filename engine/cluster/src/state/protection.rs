@@ -225,15 +225,16 @@ impl ClusterState {
         guards
     }
 
-    /// True if a volume that has `left` a service or plan is replaced by one of those `added`: by its copy, its
-    /// original, or another copy of that. Any other volume has other data, so `left` still needs its protection.
-    pub(crate) fn is_replaced(&self, left: VolumeId, added: &[VolumeId]) -> bool {
-        let kin = |id: VolumeId| {
-            let original = self.volumes.get(&id).and_then(|volume| volume.fill.as_ref()?.original.clone());
-            BTreeSet::from_iter(original.into_iter().chain([id.to_string()]))
-        };
-        let own = kin(left);
-        added.iter().any(|id| !kin(*id).is_disjoint(&own))
+    /// The ids of these volumes, and of the originals of which they are copies.
+    pub(crate) fn kin(&self, ids: &[VolumeId]) -> BTreeSet<String> {
+        let original = |id| self.volumes.get(id)?.fill.as_ref()?.original.clone();
+        ids.iter().filter_map(original).chain(ids.iter().map(ToString::to_string)).collect()
+    }
+
+    /// True if a volume that has `left` a service or plan is replaced by one that was added: by its copy, its original,
+    /// or another copy of that. Any other volume has other data, so `left` still needs its protection.
+    pub(crate) fn is_replaced(&self, left: VolumeId, kin_of_added: &BTreeSet<String>) -> bool {
+        !self.kin(&[left]).is_disjoint(kin_of_added)
     }
 
     /// A mirror has followed its service from the `old` volumes to the `new` ones.
@@ -241,7 +242,7 @@ impl ClusterState {
         let lacking = |all: &[VolumeId], others: &[VolumeId]| {
             Vec::from_iter(all.iter().copied().filter(|id| !others.contains(id)))
         };
-        let added = lacking(new, old);
+        let added = self.kin(&lacking(new, old));
         for id in lacking(old, new) {
             if self.level >= Level::BRANCHES && !self.is_replaced(id, &added) {
                 self.protection.expect(id, [(Guard::Mirror, format!("the mirror {name}").into())].into());

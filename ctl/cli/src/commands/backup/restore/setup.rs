@@ -6,13 +6,14 @@ use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::{self, PlanSpec};
-use blkrepl_api::security::ClientRole;
+use blkrepl_api::security::{ClientRole, ClientView};
 use blkrepl_api::services::ServiceAction;
 use blkrepl_api::{NodeKind, NodeView, OptionsView, StatusView, labels, request};
 use blkrepl_backup::Owner;
 use blkrepl_cluster::Level;
 use blkrepl_transfer::retold;
 
+use super::super::points::patiently;
 use super::super::record;
 use super::{Part, Restore};
 use crate::commands::cluster_file::{Service, Setup, Volume};
@@ -60,14 +61,17 @@ impl Restore<'_> {
     /// Gives a volume that comes back under its name to its former `owner`, so that `apply --delete` spares it. Returns
     /// a line for the operator if this cluster lacks that provisioner.
     pub(super) fn give_to_owner(&self, wanted: &mut request::VolumeCreate, owner: &str) -> Option<String> {
-        let clients = self.invocation.ask(&request::Clients {}).unwrap_or_default();
-        if clients.iter().any(|client| client.name == owner && client.role == Some(ClientRole::Provisioner)) {
-            wanted.spec.owner.get_or_insert(owner.into());
-            return None;
-        }
+        let is_owner = |client: &ClientView| client.name == owner && client.role == Some(ClientRole::Provisioner);
+        let obstacle = match patiently(self.interrupt, || self.invocation.ask(&request::Clients {})) {
+            Ok(clients) if clients.iter().any(is_owner) => {
+                wanted.spec.owner.get_or_insert(owner.into());
+                return None;
+            }
+            Ok(_) => "which this cluster lacks; when you have added it".into(),
+            Err(why) => format!("which cannot be looked up ({why}); if this cluster has it"),
+        };
         Some(format!(
-            "volume {0} belonged to the provisioner {owner}, which this cluster lacks; when you have added it, type \
-             `blkrepl volume set {0} --owner {owner}`",
+            "volume {0} belonged to the provisioner {owner}, {obstacle}, type `blkrepl volume set {0} --owner {owner}`",
             wanted.volume
         ))
     }
