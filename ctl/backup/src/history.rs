@@ -60,7 +60,7 @@ pub struct Line(BTreeMap<String, u64>);
 
 /// The branches of a directory.
 pub struct History<'m> {
-    manifest: &'m Manifest,
+    pub(crate) manifest: &'m Manifest,
     heads: BTreeMap<&'m str, &'m Image>,
 }
 
@@ -94,7 +94,7 @@ impl Evidence {
     }
 
     /// The image that the volume would get, as far as that decides on its kin.
-    fn image(&self) -> Image {
+    pub(crate) fn image(&self) -> Image {
         let descent = Some(self.descent(String::new(), None, None));
         Image { descent, ..Image::new(&self.record.name, &self.record.id, PointId(0), 0, 0) }
     }
@@ -130,7 +130,7 @@ fn term(image: &Image) -> Option<&MirrorTerm> {
     image.descent.as_ref()?.mirror.as_ref()
 }
 
-fn is_of_earlier_era(one: &Image, other: &Image) -> bool {
+pub(crate) fn is_of_earlier_era(one: &Image, other: &Image) -> bool {
     term(one).zip(term(other)).is_some_and(|(one, other)| one.volume == other.volume && one.era < other.era)
 }
 
@@ -178,7 +178,7 @@ impl<'m> History<'m> {
         self.heads_where(|head| head.branch() != own.branch() && compete(own, head))
     }
 
-    fn heads_where(&self, is_meant: impl Fn(&Image) -> bool) -> Vec<&'m Image> {
+    pub(crate) fn heads_where(&self, is_meant: impl Fn(&Image) -> bool) -> Vec<&'m Image> {
         let mut heads = Vec::from_iter(self.heads.values().copied().filter(|head| is_meant(head)));
         heads.sort_by_key(|head| head.number);
         heads
@@ -468,7 +468,10 @@ impl Manifest {
             closed.extend(history.head(image).map(|head| (head.file.clone(), false)));
         }
         for image in &mut self.images {
-            image.is_closed = closed.get(&image.file).copied().unwrap_or(image.is_closed);
+            if let Some(is_closed) = closed.get(&image.file) {
+                image.is_closed = *is_closed;
+                image.is_left = false;
+            }
         }
     }
 }

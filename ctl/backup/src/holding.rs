@@ -115,6 +115,7 @@ impl<'m> Survey<'m> {
             // The choice of an earlier release's backup closes no branch of the far site.
             own: course.head.filter(|own| compete(own, other)).map(|it| it.file.clone()),
             other: other.file.clone(),
+            other_place: None,
             whole: self.newest_whole(other.branch()).map(|it| it.file.clone()),
             is_foreign: !evidence.is_of(other)
                 && other.site().is_some_and(|site| site != evidence.record.site),
@@ -139,6 +140,18 @@ impl<'m> Survey<'m> {
             fork: if is_source { other.map(fork).map(Box::new) } else { None },
             removal: self.removal(evidence).map(Box::new),
             lacks_room_for: self.lack_of_room(&chain, volumes),
+        }
+    }
+
+    /// The fork between a volume's `own` head and a `stray` of this directory, which lies at `place`.
+    pub fn fork_with(&self, stray: &Image, place: &str, own: Option<&Image>) -> OpenFork {
+        OpenFork {
+            own: own.map(|own| own.file.clone()),
+            other: stray.file.clone(),
+            other_place: Some(place.into()),
+            whole: self.newest_whole(stray.branch()).map(|it| it.file.clone()),
+            is_foreign: false,
+            more: 0,
         }
     }
 

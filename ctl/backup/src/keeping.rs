@@ -363,15 +363,18 @@ impl Manifest {
     }
 
     /// Gives up the backups with these ids. Those of the `listed` ones that have expired, and stand in for damaged
-    /// ones, are kept again. A closed branch stays closed.
+    /// ones, are kept again. A branch that is closed or left stays so.
     pub(crate) fn delete(&mut self, listed: &BTreeSet<PointId>, ids: &[PointId]) {
         let history = History::of(self);
         let closed = self.images.iter().filter(|image| image.kept && history.is_closed(image));
         let mut closed = BTreeSet::from_iter(closed.map(|image| image.branch().to_owned()));
+        let left = self.images.iter().filter(|image| history.head(image).is_some_and(|head| head.is_left));
+        let mut left = BTreeSet::from_iter(left.map(|image| image.branch().to_owned()));
         for image in self.images.iter_mut().rev().filter(|image| listed.contains(&image.id)) {
             image.kept = !ids.contains(&image.id);
             image.expired = false;
             image.is_closed = image.kept && closed.remove(image.branch());
+            image.is_left = image.kept && left.remove(image.branch());
         }
     }
 

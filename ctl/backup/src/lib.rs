@@ -10,6 +10,7 @@
 //! prune            removes backups, and the files that no backup needs
 //! holding          sums up what a directory holds of a volume; pure
 //! keeping          decides which backups a rule gives up; pure
+//! trails           the branches that a volume has in the other directories of a plan; pure
 //! history          branches: which one a volume continues, and which backup a restore takes; pure
 //! subject          which images the name of a volume stands for; pure
 //! listing          which backups are offered, and which are damaged; pure
@@ -53,6 +54,7 @@ mod subject;
 mod sums;
 #[cfg(test)]
 mod tests;
+mod trails;
 mod write;
 
 pub use base::{Obstacle, Plan, Wish, bookmarks};
@@ -70,6 +72,7 @@ pub use ranges::Ranges;
 pub use read::{ImageReader, Loss};
 pub use room::reserve;
 pub use subject::Subject;
+pub use trails::Visit;
 pub use write::{NoRoom, Options, Source, Written, write};
 
 /// A file of the directory is not what was written. Any other error means that a command could not look.

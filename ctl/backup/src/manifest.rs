@@ -56,7 +56,7 @@ pub struct Manifest {
     sum: Option<ContentHash>,
     /// Counts the changes, so that the newer one of two copies is known.
     #[serde(default)]
-    pub(crate) serial: u64,
+    pub serial: u64,
     /// Random. It tells directories apart that are mounted at the same path in turn.
     pub id: String,
     /// In the order in which they were made. The images of one backup follow each other.
@@ -218,6 +218,9 @@ pub struct Image {
     /// Counts in the newest backup of a branch: the branch was given up. So a further backup opens it again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_closed: bool,
+    /// Counts in the newest backup of a branch: the volume has gone on from it in another directory of its plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_left: bool,
     /// About how long a full image of the same content would be; 0 if that is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) full_bytes: u64,
@@ -292,6 +295,7 @@ impl Image {
             owner: None,
             descent: None,
             is_closed: false,
+            is_left: false,
             full_bytes: 0,
             puts_off_full: false,
             lacks_hash: false,
@@ -404,6 +408,7 @@ impl Manifest {
                 image.owner = None;
                 image.descent = None;
                 image.is_closed = false;
+                image.is_left = false;
                 image.full_bytes = 0;
                 image.puts_off_full = false;
             }

@@ -141,7 +141,10 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
         }
         (Guard::Mirror, _) => match groups.service_of(name) {
             Some(service) => format!("blkrepl mirror create NAME --service {}", service.name),
-            None => format!("blkrepl mirror create NAME --volumes {}", one_group(groups.without_mirror(had), &alone).join(",")),
+            None => format!(
+                "blkrepl mirror create NAME --volumes {}",
+                one_group(groups.without_mirror(had), &alone).join(",")
+            ),
         },
         (Guard::Grants, _) => format!("blkrepl volume grant {name} --to HOST"),
     };
@@ -176,15 +179,15 @@ fn forked(
     target: &TargetStatus,
 ) -> Option<Found> {
     let name = &volume.name;
-    let OpenFork { own, other, whole, is_foreign, more } = target.holding.fork.as_deref()?;
+    let OpenFork { own, other, other_place, whole, is_foreign, more } = target.holding.fork.as_deref()?;
     if mirror_of(status, name).is_some_and(is_standby) {
         return None;
     }
     let place = quoted(&target.place);
+    let other_place = other_place.as_ref().unwrap_or(&target.place);
     let mut text = format!(
-        "volume {name} does not go on from the backup {other} in {}: a machine or the directory has gone back in time, \
-         or another site backs up there",
-        target.place
+        "volume {name} does not go on from the backup {other} in {other_place}: a machine or the directory has gone \
+         back in time, or another site backs up there"
     );
     if *more > 0 {
         text +=
@@ -201,7 +204,8 @@ fn forked(
     // Only the source of a mirror restores.
     let restore = match whole {
         Some(whole) if !target.is_suspended => {
-            let mut restore = format!("blkrepl restore --from {place} --at {whole} --exactly --in-place");
+            let mut restore =
+                format!("blkrepl restore --from {} --at {whole} --exactly --in-place", quoted(other_place));
             if *is_foreign {
                 // Only `--as` confirms that another cluster's volumes may overwrite these.
                 restore += &format!(" --volume {0} --as {0}", groups.with_foreign_fork(&target.place));

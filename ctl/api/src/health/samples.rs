@@ -208,6 +208,7 @@ fn backups(kind: K) -> crate::backups::BackupStatus {
     let fork = OpenFork {
         own: Some("v00@b.qcow2".into()),
         other: "v00@a.qcow2".into(),
+        other_place: None,
         whole: Some("v00@a.qcow2".into()),
         is_foreign: false,
         more: 0,

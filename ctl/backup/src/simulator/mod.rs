@@ -6,10 +6,12 @@
 //! world      the machines and the target, and what a backup, a look and a restore do to them
 //! events     what happens to that world
 //! checks     the rules, judged by what each backup really holds
+//! moves      a smaller world, in which a volume moves among the directories of a plan by label
 //! ```
 
 mod checks;
 mod events;
+mod moves;
 mod world;
 
 use std::collections::BTreeMap;

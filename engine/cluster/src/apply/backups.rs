@@ -61,6 +61,7 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                         .chain(&mut fork.whole)
                         .chain([&mut fork.other])
                         .for_each(|text| *text = short_line(text));
+                    fork.other_place = fork.other_place.as_deref().map(place_of);
                 }
                 if let Some(Removal { plan, former, keep, .. }) = holding.removal.as_deref_mut() {
                     plan.iter_mut().chain([former, keep]).for_each(|text| *text = short_line(text));

@@ -144,6 +144,9 @@ pub struct OpenFork {
     pub own: Option<String>,
     /// The other branch.
     pub other: String,
+    /// The directory of the other branch, if that is another directory of the same plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_place: Option<String>,
     /// The newest whole backup of the other branch; `null` if all are damaged.
     pub whole: Option<String>,
     /// The other branch is of another cluster's volume, which has only the same name.

@@ -67,6 +67,66 @@ fn a_cluster_that_boots_from_an_older_image_destroys_no_backup_and_asks() {
 }
 
 #[test]
+fn an_older_image_notices_the_backups_in_the_directory_to_which_its_volume_has_moved() {
+    with_backups("backup_moved", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let target = &top.join("gold");
+        let must = |cluster: &Cluster, line: &str| json(command(cluster, "n1", target, line));
+        let restore = |cluster: &Cluster, name: &str| {
+            finish(command(cluster, "n1", &target.join(name), "restore --from DIR --as copy --dry-run"))
+        };
+        // Returns the two ways of the advice.
+        let go_back = |cluster: &mut Cluster| {
+            while_stopped(cluster, |home, name| copy(&top.join(name), home))?;
+            must(cluster, "backup run gold")?;
+            let advice = findings(cluster, &["backups_forked"])?.remove(0)["advice"].take();
+            anyhow::Ok(Vec::from_iter(text(&advice).split(';').map(String::from)))
+        };
+        let move_to = |cluster: &Cluster, name: &str| {
+            fs::write(top.join("service.toml"), "start = ['exec:true']\n[[volumes]]\nname = 'vol0'\n")?;
+            let line = format!("service create {name} --file DIR --stopped");
+            json(command(cluster, "n1", &top.join("service.toml"), &line))?;
+            // While a job of the plan holds the lock of the former directory, its branch cannot be marked as left.
+            wait_for("a backup of the service", SYNC_LIMIT, || {
+                must(cluster, "backup run gold")?;
+                restore(cluster, name)?.ok()
+            })?;
+            findings(cluster, &[]).map(drop)
+        };
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.change(cluster, &[(0, MIB)], &[])?;
+        must(cluster, "volume set vol0 --label tier=gold")?;
+        must(cluster, "backup plan gold --label tier=gold --to DIR --every 366d")?;
+        let first = &target.join("vol0");
+        wait_until("a backup", SYNC_LIMIT, || listed(first).is_ok_and(|all| !all.is_empty()))?;
+        findings(cluster, &[])?;
+        // Otherwise the image has the client on record, and a restore waits a minute for it.
+        wait_until("the client to leave", SYNC_LIMIT, || {
+            must(cluster, "status vol0").is_ok_and(|status| status["volumes"][0]["attached"].is_null())
+        })?;
+        while_stopped(cluster, |home, name| copy(home, &top.join(name)))?;
+        model.touch(cluster)?;
+        move_to(cluster, "shop")?;
+        refused(&restore(cluster, "vol0")?, &["A NEWER BACKUP", "gold/shop"])?;
+
+        let ways = go_back(cluster)?;
+        refused(&restore(cluster, "shop")?, &["have forked", "gold/vol0"])?;
+        refused(&restore(cluster, "vol0")?, &["have forked", "gold/shop"])?;
+        wait_for("the restore", SYNC_LIMIT, || follow(cluster, &ways[1]))?;
+        check_volume(cluster, "vol0", &model.content)?;
+        findings(cluster, &[])?;
+        restore(cluster, "vol0")?.ok()?;
+
+        // This time, the operator keeps what the image has.
+        while_stopped(cluster, |home, name| copy(home, &top.join(name)))?;
+        move_to(cluster, "store")?;
+        let ways = go_back(cluster)?;
+        follow(cluster, &ways[0])?;
+        findings(cluster, &[])?;
+        restore(cluster, "vol0")?.ok().map(drop)
+    });
+}
+
+#[test]
 fn a_rollback_or_a_lost_bookmark_asks_nothing_and_a_target_that_goes_back_is_noticed() {
     with_backups("backup_target_back", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("db");

@@ -10,7 +10,7 @@ use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
 use super::view::{Changed, find};
-use super::{named, record};
+use super::{named, record, siblings};
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -50,6 +50,14 @@ impl BackupChooseArgs {
             changed.text += &format!(
                 "\nclosed the branch of {}, whose backup of {time} stays until it is deleted",
                 other.volume
+            );
+        }
+        for (path, other) in siblings::close_trails(&directory, &Vec::from_iter(images()), &interrupt)? {
+            let time = when::shown(other.time);
+            changed.text += &format!(
+                "\nclosed the branch of {} in {}, whose newest backup is of {time}",
+                other.volume,
+                path.display()
             );
         }
         let files = Vec::from_iter(images().map(|image| image.file.clone()));

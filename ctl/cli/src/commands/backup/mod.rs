@@ -13,6 +13,7 @@
 //! evidence              asks what volumes go on from, and tells the cluster of backups and restores
 //! description           what a backup holds beside the blocks: the setup of its volumes and their services
 //! record                tells the cluster what a directory holds
+//! siblings              the other directories of a plan by label
 //! points                the snapshots and bookmarks that backups leave in a volume
 //! view                  backups as the commands print them
 //! ```
@@ -35,6 +36,7 @@ mod require;
 pub(crate) mod restore;
 mod rota;
 mod run;
+mod siblings;
 mod take;
 mod view;
 

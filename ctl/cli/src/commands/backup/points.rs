@@ -25,6 +25,13 @@ const OTHERS_MAX: usize = 31;
 /// A snapshot of another directory that is older than this, in seconds, was left by a backup that was killed.
 const ABANDONED_AGE_MIN: u64 = 7 * 86_400;
 
+/// An interrupt that ends every wait at once.
+pub(super) fn impatient() -> Interrupt {
+    let interrupt = Interrupt::default();
+    interrupt.set();
+    interrupt
+}
+
 /// Repeats a request that may be repeated, as long as its refusal is temporary.
 pub(super) fn patiently<T>(
     interrupt: &Interrupt,

@@ -1,12 +1,12 @@
 //! Keeps the cluster's record of a directory true, so that health can judge by it.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use blkrepl_api::backups::{Holding, TargetStatus, place_of};
+use blkrepl_api::backups::{Holding, OpenFork, TargetStatus, place_of};
 use blkrepl_api::health::quoted;
 use blkrepl_api::storage::StorageKind;
 use blkrepl_api::when;
@@ -19,7 +19,8 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_host::{console, mounts};
 
 use super::evidence;
-use super::points::patiently;
+use super::points::{impatient, patiently};
+use super::siblings::{self, Trails};
 use crate::run::Invocation;
 
 /// The most volumes in one request.
@@ -33,6 +34,8 @@ pub(super) struct Record<'a> {
     volumes: Vec<&'a VolumeView>,
     path: &'a Path,
     place: String,
+    /// What a plan's job has found in all directories of its target.
+    trails: Option<&'a Trails>,
     /// Backups that have vanished are no longer a finding.
     accepts_loss: bool,
     /// What the cluster has from this node, by the id of each volume.
@@ -44,13 +47,6 @@ pub(super) struct Record<'a> {
 /// A path as the cluster state has it.
 pub(super) fn place(path: &Path) -> String {
     place_of(&std::path::absolute(path).unwrap_or_else(|_| path.into()).to_string_lossy())
-}
-
-/// An interrupt that ends every wait at once.
-pub(super) fn impatient() -> Interrupt {
-    let interrupt = Interrupt::default();
-    interrupt.set();
-    interrupt
 }
 
 /// Tells the cluster of this machine, if there is one, what a command has found or left in the directory at `path`.
@@ -114,6 +110,7 @@ impl<'a> Record<'a> {
             volumes,
             path,
             place,
+            trails: None,
             accepts_loss: false,
             told: RefCell::default(),
             found: RefCell::default(),
@@ -123,6 +120,11 @@ impl<'a> Record<'a> {
             record.told.borrow_mut().extend(seen.map(|known| (volume.id.clone(), known.holding.clone())));
         }
         record
+    }
+
+    /// Has [`Self::holdings`] look for forks with these trails.
+    pub(super) fn among(self, trails: &'a Trails) -> Self {
+        Self { trails: Some(trails), ..self }
     }
 
     fn known(&self, volume: &'a VolumeView) -> Option<&'a TargetStatus> {
@@ -280,6 +282,10 @@ impl<'a> Record<'a> {
         let mut news = Vec::new();
         for (volume, own) in self.volumes.iter().zip(&evidence) {
             let mut holding = survey.holding(own, &evidence);
+            if !own.record.is_suspended {
+                let elsewhere = self.fork_elsewhere(volume, directory, survey.history(), own);
+                holding.fork = holding.fork.or(elsewhere.map(Box::new));
+            }
             if !self.accepts_loss {
                 let known = self.known(volume);
                 let has_plan = known.is_some_and(|known| known.plan.is_some());
@@ -302,6 +308,28 @@ impl<'a> Record<'a> {
                 return self.untold(&refusal);
             }
         }
+    }
+
+    /// The fork with a branch in another directory of the plan. Without a job's trails, only the fork on record is
+    /// looked at again.
+    fn fork_elsewhere(
+        &self,
+        volume: &'a VolumeView,
+        directory: &Directory,
+        history: &History<'_>,
+        evidence: &Evidence,
+    ) -> Option<OpenFork> {
+        let known = self.known(volume).and_then(|known| known.holding.fork.as_deref());
+        let scanned = self.trails.iter().flat_map(|trails| trails.of(volume, directory)).map(place);
+        let mut fork = None;
+        for place in BTreeSet::from_iter(scanned.chain(known.and_then(|known| known.other_place.clone()))) {
+            let own = history.course(evidence).head;
+            let found = siblings::visit(self.invocation, self.status, volume, own, &place, self.interrupt);
+            // A directory that cannot be read ends no fork.
+            let before = || known.filter(|known| known.other_place.as_ref() == Some(&place)).cloned();
+            fork = fork.or(found.unwrap_or_else(|_| before()));
+        }
+        fork
     }
 
     /// Checks the directory if something has written to one of its files, because no new backup may rest on a damaged

@@ -24,6 +24,7 @@ use super::description;
 use super::job::{Job, Taken, find_volumes};
 use super::record::{self, Record};
 use super::rota::{Place, Rota, Work};
+use super::siblings::Trails;
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -54,6 +55,23 @@ pub(crate) struct BackupRunArgs {
     job: Option<String>,
 }
 
+/// What the work on all directories of a plan has in common.
+struct Common {
+    options: Options,
+    trails: Trails,
+}
+
+impl Common {
+    fn of(plan: &PlanView) -> Result<Self> {
+        let settings = &plan.spec.settings;
+        let has_directories = !plan.spec.labels.is_empty();
+        Ok(Self {
+            options: Options::new(!settings.no_compress, settings.rate),
+            trails: if has_directories { Trails::scan(Path::new(&settings.to))? } else { Trails::default() },
+        })
+    }
+}
+
 impl BackupRunArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
@@ -67,14 +85,14 @@ impl BackupRunArgs {
 
     fn by_hand(&self, invocation: &Invocation, interrupt: &Interrupt) -> Result<()> {
         let plan = self.plan(invocation)?;
-        let options = options_of(&plan);
+        let common = Common::of(&plan)?;
         let mut all = Vec::new();
         let mut failures = Vec::new();
         let idle = "the plan has no volume that can be backed up now; `blkrepl backup plan` tells why";
         ensure!(plan.active().next().is_some(), RefusalKind::InUse.with(idle));
         for group in plan.active() {
             go_on(interrupt)?;
-            match self.work(invocation, &plan, group, &options, interrupt) {
+            match self.work(invocation, &plan, group, &common, interrupt) {
                 Ok((taken, _)) => all.push(taken),
                 Err(error) => {
                     failures.push(retold(&error, |why| format!("{}: {why}", group.volumes.join(","))))
@@ -107,7 +125,7 @@ impl BackupRunArgs {
 
     /// Works on the directories in the order that the [`Rota`] gives, each on a thread of its own.
     fn work_on_all(&self, invocation: &Invocation, mut plan: PlanView, interrupt: &Interrupt) -> Result<()> {
-        let options = &options_of(&plan);
+        let common = &Common::of(&plan)?;
         let started = Instant::now();
         let mut rota = Rota::default();
         let mut unserved = unserved_volumes(invocation, &plan);
@@ -128,7 +146,7 @@ impl BackupRunArgs {
                     let part = PlanView { groups, ..plan.clone() };
                     let report = report.clone();
                     std::thread::Builder::new().spawn_scoped(scope, move || {
-                        let is_check_due = self.work_on_one(invocation, &part, &work, options, interrupt);
+                        let is_check_due = self.work_on_one(invocation, &part, &work, common, interrupt);
                         let _job_has_ended = report.send((work, is_check_due));
                     })?;
                 } else if rota.is_idle() {
@@ -151,12 +169,12 @@ impl BackupRunArgs {
         invocation: &Invocation,
         part: &PlanView,
         work: &Work,
-        options: &Options,
+        common: &Common,
         interrupt: &Interrupt,
     ) -> bool {
         let Some(group) = part.groups.first() else { return false };
         let worked = match work {
-            Work::Backup(_) => self.work(invocation, part, group, options, interrupt),
+            Work::Backup(_) => self.work(invocation, part, group, common, interrupt),
             Work::Check(_) => check(invocation, group, interrupt).map(|()| Default::default()),
         };
         let (text, is_check_due) =
@@ -179,7 +197,7 @@ impl BackupRunArgs {
         invocation: &Invocation,
         plan: &PlanView,
         group: &GroupView,
-        options: &Options,
+        common: &Common,
         interrupt: &Interrupt,
     ) -> Result<(Taken, bool)> {
         let settings = &plan.spec.settings;
@@ -194,7 +212,7 @@ impl BackupRunArgs {
         let directory = open();
         // Only now, because the lock may have taken hours.
         let status = status_of(invocation, group)?;
-        let record = Record::of(invocation, &status, &group.volumes, to, interrupt);
+        let record = Record::of(invocation, &status, &group.volumes, to, interrupt).among(&common.trails);
         let is_planned = self.job.is_some();
         let owner = if is_planned { Owner::Plan(plan.name.clone()) } else { Owner::Run(plan.name.clone()) };
         let mut job = Job {
@@ -208,7 +226,7 @@ impl BackupRunArgs {
             terms: is_planned.then(|| terms_of(plan)),
             has_gone_back: false,
             wish: Wish { is_full: self.full, full_every_s: settings.full_every(), room: None },
-            options: options.clone(),
+            options: common.options.clone(),
             every_s: is_planned.then(|| settings.interval()),
             pins: false,
             // A service that runs nowhere has nothing to freeze, and a label also covers volumes without a service.
@@ -266,10 +284,6 @@ pub(super) fn terms_of(plan: &PlanView) -> Terms {
         every_s: Some(plan.spec.settings.interval()),
         has_plan: true,
     }
-}
-
-fn options_of(plan: &PlanView) -> Options {
-    Options::new(!plan.spec.settings.no_compress, plan.spec.settings.rate)
 }
 
 fn status_of(invocation: &Invocation, group: &GroupView) -> Result<StatusView, Refusal> {

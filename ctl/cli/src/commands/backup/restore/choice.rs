@@ -10,7 +10,8 @@ use blkrepl_backup::{Backup, Directory, History, Image, Subject, are_kin};
 use blkrepl_host::console;
 use blkrepl_transfer::member_id;
 
-use super::super::{evidence, record};
+use super::super::evidence;
+use super::super::points::impatient;
 use super::RestoreArgs;
 use crate::run::Invocation;
 
@@ -150,8 +151,7 @@ impl RestoreArgs {
             let status = invocation.partial_status(&[&image.volume])?;
             let Some(volume) = status.volume(&image.volume) else { continue };
             let Some(own) = others.rfind(|other| other.volume_id == volume.id) else { continue };
-            let on_record =
-                evidence::on_record(invocation, &status, &[volume], directory, &record::impatient())?;
+            let on_record = evidence::on_record(invocation, &status, &[volume], directory, &impatient())?;
             if !on_record.iter().any(|evidence| evidence.is_of(image)) {
                 return Err(Refusal::invalid(format!(
                     "the newest backup of {} is another cluster's. Choose --at {} for this cluster's, or else --at {}",

@@ -3,13 +3,13 @@
 use anyhow::Result;
 use blkrepl_api::backups::{Deed, Former, Guard, Guards, Had};
 use blkrepl_api::request;
-use blkrepl_backup::{Directory, Format, History};
+use blkrepl_backup::{Directory, Format, History, Image};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::state::protection::more_backups;
 use blkrepl_host::console;
 
-use super::super::points::patiently;
-use super::super::{description, evidence, record};
+use super::super::points::{impatient, patiently};
+use super::super::{description, evidence, record, siblings};
 use super::{Part, Restore};
 use crate::commands::cluster_file::Setup;
 
@@ -88,15 +88,26 @@ impl Restore<'_> {
     /// read-only, the next backup does that. Any other restore may be a rehearsal, and leaves the directory alone.
     pub(super) fn close_rivals(&self, parts: &[Part<'_>]) {
         let history = History::of(self.directory.manifest());
-        if !self.args.in_place
-            || self.args.names.is_some()
-            || parts.iter().all(|part| history.others(part.image).is_empty())
-        {
+        if !self.args.in_place || self.args.names.is_some() {
             return;
+        }
+        // A branch that the volume has left is no rival of the one on which it has gone on.
+        let is_rival = |image: &&Image| history.head(image).is_some_and(|head| !head.is_left);
+        let rivals = Vec::from_iter(parts.iter().map(|part| part.image).filter(is_rival));
+        match siblings::close_trails(self.directory, &rivals, &impatient()) {
+            Ok(closed)
+                if closed.is_empty() && parts.iter().all(|part| history.others(part.image).is_empty()) =>
+            {
+                return;
+            }
+            Ok(_) => {}
+            Err(why) => {
+                console::err(format_args!("a branch in another directory of the plan stays open: {why:#}"))
+            }
         }
         let files = Vec::from_iter(parts.iter().map(|part| part.image.file.clone()));
         let close = || {
-            let mut directory = Directory::for_writing(&self.args.from, Format::First, &record::impatient())?;
+            let mut directory = Directory::for_writing(&self.args.from, Format::First, &impatient())?;
             // A branch that has grown meanwhile is not the one that the operator has passed over.
             if directory.manifest().images == self.directory.manifest().images {
                 directory.change(|manifest| manifest.choose_branches(&files))?;

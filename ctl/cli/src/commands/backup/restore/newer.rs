@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use blkrepl_api::health::{is_standby, mirror_of, on_node, quoted};
 use blkrepl_api::{Refusal, StatusView, when};
-use blkrepl_backup::{Directory, Image};
-use blkrepl_disks::backup_target;
+use blkrepl_backup::{Directory, History, Image, Manifest};
 use blkrepl_host::console;
 
-use super::super::record;
+use super::super::{record, siblings};
 use super::RestoreArgs;
 use crate::run::Invocation;
 
@@ -40,25 +39,54 @@ impl RestoreArgs {
             return Ok(());
         }
         let status = invocation.status().ok();
-        let target = directory
-            .path()
-            .parent()
-            .filter(|above| backup_target::is_marked(above) && !backup_target::is_marked(directory.path()));
-        let siblings = target.map(|target| siblings(target, directory, images)).unwrap_or_default();
+        let target = siblings::target_of(directory);
+        let siblings = siblings::of(directory, images);
         if let Some(status) = &status
             && self.at.is_none()
         {
             warn_at_standby(status, images);
         }
+        let history = History::of(directory.manifest());
         for image in images {
+            let has_left = history.head(image).is_none_or(|head| head.is_left || head.is_closed);
+            if !history.trails_of(&image.volume_id).is_empty() {
+                self.check_one_trail(directory, image, &siblings)?;
+            }
             let own = directory.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
             let newest = own.map(|it| it.time).filter(|time| self.allows_time(*time)).max();
-            let mut all = Vec::from_iter(siblings.iter().flat_map(|other| in_sibling(other, image)));
+            let mut all =
+                Vec::from_iter(siblings.iter().flat_map(|other| in_sibling(other, image, has_left)));
             all.extend(status.iter().flat_map(|status| self.on_record(status, directory, target, image)));
             all.retain(|newer| Some(newer.time) > newest && self.allows_time(newer.time));
             let weight = |newer: &&Newer| (!matches!(newer.place, Place::Elsewhere(_)), newer.time);
             if let Some(newer) = all.iter().max_by_key(weight) {
                 self.tell_of(newer, image)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the volume of an `image` also has a trail in one of the `siblings` of its directory.
+    fn check_one_trail(&self, directory: &Directory, image: &Image, siblings: &[Directory]) -> Result<()> {
+        let is_copy = |other: &Directory| {
+            let Manifest { id, serial, .. } = other.manifest();
+            *id == directory.manifest().id
+                || siblings.iter().any(|it| it.manifest().id == *id && it.manifest().serial > *serial)
+        };
+        for other in siblings.iter().filter(|other| !is_copy(other)) {
+            for trail in History::of(other.manifest()).trails_of(&image.volume_id) {
+                let mut branch =
+                    other.manifest().images.iter().filter(|it| it.kept && it.branch() == trail.branch());
+                if let Some(rival) = branch.rfind(|it| self.allows_time(it.time)) {
+                    bail!(Refusal::invalid(format!(
+                        "the backups of {} have forked, and another directory of the plan has the other branch. For \
+                         this branch, add --at {}. For the other, use --from {} --at {}",
+                        image.volume,
+                        image.file,
+                        quoted(&other.path().to_string_lossy()),
+                        rival.file
+                    )));
+                }
             }
         }
         Ok(())
@@ -142,30 +170,11 @@ fn warn_at_standby(status: &StatusView, images: &[&Image]) {
     }
 }
 
-/// The other directories of a `target` that have backups of these images' volumes. A new cluster has no record of them.
-fn siblings(target: &Path, directory: &Directory, images: &[&Image]) -> Vec<Directory> {
-    let mut all = Vec::new();
-    for path in target.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let is_other = path.is_dir() && path != directory.path() && !path.ends_with("lost+found");
-        if !is_other || backup_target::is_marked(&path) {
-            continue;
-        }
-        let opened = Directory::may_have(&path, images)
-            .and_then(|may| may.then(|| Directory::for_reading(&path, &record::impatient())).transpose());
-        match opened {
-            Ok(other) => all.extend(other.filter(|other| other.path() != directory.path())),
-            Err(why) => {
-                console::err(format_args!(
-                    "it is not known whether {} has a newer backup: {why:#}",
-                    path.display()
-                ));
-            }
-        }
-    }
-    all
-}
-
-fn in_sibling(other: &Directory, image: &Image) -> impl Iterator<Item = Newer> {
+/// The backups of an image's volume in an `other` directory. Those of a closed branch count only if the volume
+/// `has_left` the image's branch.
+fn in_sibling(other: &Directory, image: &Image, has_left: bool) -> Vec<Newer> {
+    let history = History::of(other.manifest());
     let images = other.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
-    images.map(|it| Newer { time: it.time, place: Place::Sibling(other.path().into()) })
+    let counting = images.filter(|it| has_left || !history.is_closed(it));
+    counting.map(|it| Newer { time: it.time, place: Place::Sibling(other.path().into()) }).collect()
 }

@@ -61,7 +61,8 @@ impl Restore<'_> {
     /// Gives a volume that comes back under its name to its former `owner`, so that `apply --delete` spares it. Returns
     /// a line for the operator if this cluster lacks that provisioner.
     pub(super) fn give_to_owner(&self, wanted: &mut request::VolumeCreate, owner: &str) -> Option<String> {
-        let is_owner = |client: &ClientView| client.name == owner && client.role == Some(ClientRole::Provisioner);
+        let is_owner =
+            |client: &ClientView| client.name == owner && client.role == Some(ClientRole::Provisioner);
         let obstacle = match patiently(self.interrupt, || self.invocation.ask(&request::Clients {})) {
             Ok(clients) if clients.iter().any(is_owner) => {
                 wanted.spec.owner.get_or_insert(owner.into());
