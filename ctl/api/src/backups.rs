@@ -189,6 +189,13 @@ pub fn groups_here<'s>(
 ) -> BTreeMap<String, Vec<&'s VolumeRecord>> {
     let mut groups = state.planned_groups(plan);
     for volumes in groups.values_mut() {
+        if !plan.labels.is_empty() && volumes.len() > 1 {
+            // `restore --as` takes the volumes in the order of their backup, and an operator knows that of the service.
+            let mut lists = state.services.by_name.values().map(|service| &service.spec.volumes);
+            if let Some(list) = lists.find(|list| list.iter().any(|used| used.name == volumes[0].name)) {
+                volumes.sort_by_key(|volume| list.iter().position(|used| used.name == volume.name));
+            }
+        }
         if !volumes.iter().all(|volume| is_left_to_source(state, volume)) {
             volumes.retain(|volume| !is_left_to_source(state, volume));
         }

@@ -160,6 +160,7 @@ impl Recovery {
         if is_in_place && lost.is_empty() && volumes.iter().any(|volume| !volume.serving) {
             data_ruined.text += "; have it served first";
         }
+        data_ruined.text.extend(volumes.iter().find_map(|volume| other_branch(volume)));
         if ruined.is_none()
             && let Some(had) = volumes.iter().find_map(|volume| volume.lost_protection.get(&Guard::Backups))
         {
@@ -247,7 +248,20 @@ pub fn way_back(status: &StatusView, groups: &Groups<'_>, volume: &VolumeView) -
     let newest = targets.first()?;
     let far = newer_at_far_site(status, volume, newest.runs.last.as_ref()?.time);
     let far = far.map(|far| format!("{far}. Or else ")).unwrap_or_default();
-    Some(format!("if no copy comes back, {far}{}{other}", command(newest)?))
+    let fork = other_branch(volume).unwrap_or_default();
+    Some(format!("if no copy comes back, {far}{}{other}{fork}", command(newest)?))
+}
+
+/// A warning beside the advice to restore, which knows only the volume's own branch.
+fn other_branch(volume: &VolumeView) -> Option<String> {
+    volume.targets().iter().find_map(|target| {
+        let fork = target.holding.fork.as_ref()?;
+        let place = fork.other_place.as_ref().unwrap_or(&target.place);
+        Some(format!(
+            "; THE BACKUPS HAVE FORKED, so {} in {place} may have the right data instead",
+            fork.other
+        ))
+    })
 }
 
 /// Says how to use the far site's copy of a volume, if that is newer than a backup of this `time`.
@@ -437,6 +451,19 @@ mod tests {
         assert!(ruined(&status).point.unwrap().command.ends_with("--exactly --as v00-restored"));
         status.volumes.push(VolumeView { name: "v00-restored".into(), ..cluster(1).volumes.remove(0) });
         assert!(ruined(&status).point.unwrap().command.ends_with("--exactly --as v00-restored-2"));
+    }
+
+    #[test]
+    fn the_advice_to_restore_names_the_other_branch_of_a_fork() {
+        let mut status = samples::with(Some(FindingKind::BackupsForked));
+        let other = "FORKED, so v00@a.qcow2 in /mnt/backup may have the right data";
+        let text = Recovery::of_volume(&status, "v00").unwrap().data_ruined.text;
+        assert!(text.contains(other), "{text}");
+        status.feature_level = blkrepl_cluster::Level::NEWEST.into();
+        status.volumes[0].serving = false;
+        status.nodes.iter_mut().for_each(|node| node.reachable = false);
+        let text = way_back(&status, &Groups::of(&status), &status.volumes[0]).unwrap();
+        assert!(text.contains(other), "{text}");
     }
 
     #[test]

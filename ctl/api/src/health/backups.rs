@@ -234,8 +234,10 @@ fn rule_changed(name: &str, target: &TargetStatus) -> Option<Found> {
     if target.is_suspended || plan.is_some() && *plan != target.plan {
         return None;
     }
+    // After a directory has gone back in time, an unchanged rule waits, too.
+    let rule = if former == "all" { "rule" } else { "changed rule" };
     let text = format!(
-        "the changed rule --keep {keep} of {} removes {count} of the backups of volume {name} in {} after {}",
+        "the {rule} --keep {keep} of {} removes {count} of the backups of volume {name} in {} after {}",
         plan.as_ref().map_or("a timer or script".into(), |plan| format!("plan {plan}")),
         target.place,
         when::shown(*time)

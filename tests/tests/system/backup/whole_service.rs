@@ -31,6 +31,9 @@ fn half_a_service_is_a_finding_and_protection_follows_the_service() {
                 listed(dir)
             );
         }
+        let last = listed(&top.join("all/shop"))?.pop().context("no backup")?;
+        let order = Vec::from_iter(items(&last["volumes"]).iter().map(|image| text(&image["volume"])));
+        ensure!(order == ["logs", "vol0", "wal"], "the service has another order: {last}");
         ensure!(items(&cluster.must("snapshot schedule")?[0]["volumes"]).len() == 3);
         let again = shell(cluster, "n1", top, "blkrepl export | blkrepl apply - --delete")?.ok()?.stdout;
         ensure!(again.contains("Nothing to change"), "{again}");
