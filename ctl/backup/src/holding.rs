@@ -84,7 +84,9 @@ impl<'m> Survey<'m> {
         let is_plan = matches!(terms.owner, Owner::Plan(_));
         let lasts = |image: &Image| is_plan && matches!(image.owner, None | Some(Owner::Run(_)));
         let is_recent = |image: &Image| !volumes.iter().any(|evidence| evidence.was_away_since(image));
-        self.newest(volumes, |image| is_recent(image) && (terms.owns(image) || lasts(image)))
+        self.newest(volumes, |image| {
+            !image.lacks_hash && is_recent(image) && (terms.owns(image) || lasts(image))
+        })
     }
 
     /// What the directory holds of one of the `volumes`, whose full images are written together.
@@ -126,7 +128,11 @@ impl<'m> Survey<'m> {
             times: live[live.len().saturating_sub(TIMES_MAX)..].iter().map(|image| image.time).collect(),
             count: whole.len(),
             oldest: whole.iter().map(|image| image.time).min(),
-            proven: if live.is_empty() { None } else { written.max(self.around.checked) },
+            proven: if live.last().is_none_or(|newest| newest.lacks_hash) {
+                None
+            } else {
+                written.max(self.around.checked)
+            },
             damage: lost.or_else(changed),
             has_vanished: false,
             directory: Some(manifest.id.clone()),

@@ -23,6 +23,8 @@ use crate::Damage;
 use crate::directory::Directory;
 use crate::hash::BLOCK;
 
+/// The exit code of `qemu-img check` for a file that only has unused clusters.
+const ONLY_LEAKS: i32 = 3;
 /// The cluster sizes of new files, in bytes.
 pub(crate) const CLUSTERS: [u64; 3] = [BLOCK, 16 << 10, 64 << 10];
 /// The most bytes in one request.
@@ -60,12 +62,16 @@ fn qemu_img(directory: &Directory, args: &[&str], judged: Option<&str>) -> Resul
     Ok(child::read_output(out)?)
 }
 
-/// Any other end than with the code 1 is no verdict on a file: qemu-img was killed, or has not started.
+/// The code 1 says that a file cannot be opened, and the code 2 of `qemu-img check` that it is corrupt. Any other end
+/// is no verdict on a file: qemu-img was killed, or has not started.
 fn check_end(status: ExitStatus, output: &File, judged: Option<&str>) -> Result<()> {
     let why = || complaint("qemu-img", output);
     match judged {
         _ if status.success() => Ok(()),
-        Some(file) if status.code() == Some(1) => bail!(Damage(format!("{file} is damaged: {}", why()))),
+        Some(_) if status.code() == Some(ONLY_LEAKS) => Ok(()),
+        Some(file) if matches!(status.code(), Some(1 | 2)) => {
+            bail!(Damage(format!("{file} is damaged: {}", why())))
+        }
         _ => bail!(why()),
     }
 }
@@ -133,6 +139,13 @@ pub(crate) fn header(directory: &Directory, file: &str) -> Result<Header> {
     let json =
         qemu_img(directory, &["info", "--force-share", "--output=json", "-f", "qcow2", file], Some(file))?;
     blkrepl_host::system_text::parse_json(&json).context("the output of `qemu-img info` is not understood")
+}
+
+/// Fails with [`Damage`] if the tables of a file are corrupt, as when the file was cut short. qemu would read the
+/// missing tables as empty, and so give the content of the base.
+pub(crate) fn check_tables(directory: &Directory, file: &str) -> Result<()> {
+    let args = ["check", "--force-share", "--quiet", &format!("json:{}", alone(file))];
+    qemu_img(directory, &args, Some(file)).map(drop)
 }
 
 /// The ascending ranges that a file does not take from its backing file, each with whether it has data, not zeroes.

@@ -76,6 +76,23 @@ fn images_without_labels_come_back_unproven_and_no_rule_removes_them() {
 }
 
 #[test]
+fn an_image_without_a_label_is_never_proven_and_is_no_backup_if_it_was_cut_short() {
+    let Some((_top, rig)) = with_backups("backup_cut_short", Format::Third) else { return };
+    let before = rig.listed();
+    let newest = before.last().unwrap();
+    fs::write(rig.path.join(labels::label_of(newest)), "").unwrap();
+    lose_manifests(&rig);
+    assert_eq!(rig.listed().len(), before.len());
+    let directory = rig.read();
+    let around = Surroundings { checked: Some(rig.now), ..Surroundings::default() };
+    let holding = Survey::new(directory.listing(), around, rig.now).holding(&rig.evidence(), &[]);
+    assert_eq!(holding.proven, None);
+    let file = fs::OpenOptions::new().write(true).open(rig.path.join(&newest.file)).unwrap();
+    file.set_len(newest.file_bytes * 2 / 5).unwrap();
+    assert!(rig.listed().iter().all(|image| image.file != newest.file));
+}
+
+#[test]
 fn a_full_image_that_does_not_fit_is_put_off_and_health_learns_its_size() {
     let Some((_top, mut rig)) = with_backups("backup_put_off", Format::Third) else { return };
     let lacks = |rig: &Rig, room| {
