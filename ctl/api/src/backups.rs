@@ -67,6 +67,9 @@ pub struct TargetStatus {
     /// How the last backups have gone.
     #[serde(flatten)]
     pub runs: BackupRuns,
+    /// A timer whose backup is overdue, although a plan or another timer still backs up there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_timer: Option<LateTimer>,
     /// What the directory holds.
     #[serde(flatten)]
     pub holding: Holding,
@@ -75,6 +78,16 @@ pub struct TargetStatus {
     /// The directory that each node has last found at this path; absent if all nodes have found the same one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub by_node: BTreeMap<String, Look>,
+}
+
+/// A timer that has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LateTimer {
+    /// Its interval, in seconds.
+    pub interval_s: u64,
+    /// The seconds since its last backup.
+    pub age_s: u64,
 }
 
 /// One run of a backup, and its age.
@@ -291,6 +304,7 @@ impl BackupStatus {
 impl TargetStatus {
     /// The status of one target on record, at the time `now`.
     pub fn of(place: String, plan: Option<String>, target: Target, is_suspended: bool, now: u64) -> Self {
+        let timers = Vec::from_iter(target.expected_timers());
         let Target { mut holding, failed, interval_s, .. } = target;
         // The first run after the grace removes these backups. If that run does not come, the rule is no longer in use.
         holding.removal.take_if(|removal| {
@@ -305,12 +319,20 @@ impl TargetStatus {
             let lateness = (interval / 2).max(if plan.is_some() { LATENESS_MIN } else { 0 });
             now > last.saturating_add(interval).saturating_add(lateness) || is_in_future(last, now)
         };
+        let is_overdue = !is_suspended && last.zip(interval_s).is_some_and(is_late);
+        let late = timers.into_iter().find(|(interval_s, last)| is_late((*last, *interval_s)));
+        let late_timer = match late {
+            Some((interval_s, last)) if !is_suspended && !is_overdue => {
+                Some(LateTimer { interval_s, age_s: now.saturating_sub(last) })
+            }
+            _ => None,
+        };
         let runs = BackupRuns {
             last: last.map(dated),
             failed: failed.as_ref().map(|failed| dated(failed.time)),
             failure: failed.map(|failed| failed.why),
             interval_s,
-            is_overdue: !is_suspended && last.zip(interval_s).is_some_and(is_late),
+            is_overdue: is_overdue || late_timer.is_some(),
         };
         Self {
             place,
@@ -318,6 +340,7 @@ impl TargetStatus {
             plan_labels: Labels::new(),
             is_suspended,
             runs,
+            late_timer,
             holding,
             seen_by: Vec::new(),
             by_node: BTreeMap::new(),
@@ -339,6 +362,8 @@ impl TargetStatus {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_cluster::state::backups::Timer;
+
     use super::*;
     use crate::fixture::backup;
 
@@ -354,6 +379,19 @@ mod tests {
             told(backup(50, Some("full"))),
             "failed | last backup: 50 s ago, to /mnt/backup; an attempt failed 0 s ago"
         );
+    }
+
+    #[test]
+    fn a_weekly_timer_is_overdue_beside_a_daily_one() {
+        let late_at = |now| {
+            let holding = Holding { times: vec![now], ..Holding::default() };
+            let timers = [(700, Timer { last: 1000, has_taken_turns: true })].into();
+            let target = Target { holding, interval_s: Some(100), timers, ..Target::default() };
+            let status = TargetStatus::of("/mnt".into(), None, target, false, now);
+            (status.runs.is_overdue, status.late_timer)
+        };
+        assert_eq!(late_at(2050), (false, None));
+        assert_eq!(late_at(2051), (true, Some(LateTimer { interval_s: 700, age_s: 1051 })));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
-use crate::backups::{Former, Guard, Had, OpenFork, Removal, TargetStatus};
+use crate::backups::{Former, Guard, Had, LateTimer, OpenFork, Removal, TargetStatus};
 use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
@@ -290,6 +290,19 @@ fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
     if !runs.is_overdue {
         return None;
     }
+    let timer = format!(
+        "check the timer that backs it up to {place}; if that timer has ended on purpose, `blkrepl backup forget \
+         {name} --to {}`",
+        quoted(place)
+    );
+    if let Some(LateTimer { interval_s, age_s }) = target.late_timer {
+        let text = format!(
+            "the timer that backs volume {name} up every {} has made no backup for {}; only others back up to {place}",
+            span(interval_s),
+            span(age_s)
+        );
+        return Some((K::BackupOverdue, text, timer));
+    }
     let (last, interval) = runs.last.as_ref().zip(runs.interval_s)?;
     let age =
         if last.age_s == 0 { "of the future, so a clock is wrong".into() } else { span(last.age_s) + " old" };
@@ -298,11 +311,7 @@ fn overdue(name: &str, target: &TargetStatus) -> Option<Found> {
     let advice = match &target.plan {
         _ if runs.failure.is_some() => "mend the cause of the failed backup".into(),
         Some(plan) => format!("{place} may be slow or hang; `blkrepl backup run {plan}` shows that"),
-        None => format!(
-            "check the timer that backs it up to {place}; if that timer has ended on purpose, `blkrepl backup forget \
-             {name} --to {}`",
-            quoted(place)
-        ),
+        None => timer,
     };
     Some((K::BackupOverdue, text, advice))
 }

@@ -19,6 +19,12 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
     }
     match op {
         BackupOp::Forget { volume } => drop(state.backups.remove(&volume)),
+        BackupOp::ForgetPlace { volume, place }
+            if state.level >= Level::BRANCHES
+                && planned_places(state, volume).contains(&place_of(&place)) =>
+        {
+            target(state, volume, &place).timers.clear();
+        }
         BackupOp::ForgetPlace { volume, place } => forget_place(state, volume, &place_of(&place)),
         BackupOp::Record { volume, .. } if !state.volumes.contains_key(&volume) => {
             return Err(Refused::NoSuchVolume(volume.to_string()));
@@ -39,10 +45,12 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
             if failure.is_none() {
                 targets(state, volume).retain(|_, target| !target.is_slip());
             }
-            let knows_slower = state.level >= Level::BRANCHES;
+            let knows_timers = state.level >= Level::BRANCHES;
+            let has_plan = planned_places(state, volume).contains(&place_of(&run.place));
             let target = target(state, volume, &run.place);
-            if knows_slower {
-                interval_s = interval_s.map(|named| target.interval_after(named));
+            if knows_timers {
+                interval_s =
+                    interval_s.map(|named| target.note_timer(named, run.time, failure.is_some(), has_plan));
             }
             target.note(run.time, failure.as_deref().map(short_line), interval_s);
         }
@@ -132,11 +140,14 @@ fn targets(state: &mut ClusterState, volume: VolumeId) -> &mut BTreeMap<String, 
     &mut record.by_place
 }
 
+fn planned_places(state: &ClusterState, volume: VolumeId) -> Vec<String> {
+    let plans = state.plans.by_name.values();
+    plans.filter_map(|plan| state.planned_place(plan, state.volumes.get(&volume)?)).collect()
+}
+
 /// The record of a target, which is made if need be.
 fn target<'s>(state: &'s mut ClusterState, volume: VolumeId, place: &str) -> &'s mut Target {
-    let plans = state.plans.by_name.values();
-    let planned =
-        Vec::from_iter(plans.filter_map(|plan| state.planned_place(plan, state.volumes.get(&volume)?)));
+    let planned = planned_places(state, volume);
     let all = targets(state, volume);
     let place = place_of(place);
     let worth =
@@ -156,6 +167,7 @@ mod tests {
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
     use crate::state::backups::Holding;
+    use crate::state::plans::{BackupPlan, PlanSettings};
 
     fn record(time: u64, failure: Option<&str>, interval_s: Option<u64>) -> ClusterOp {
         let run = BackupRun { time, place: "/mnt/\nbackup".into() };
@@ -190,8 +202,27 @@ mod tests {
         };
         assert_eq!(due_after(&[1, 1, 24]), 24);
         assert_eq!(due_after(&[24, 1]), 1);
+        assert_eq!(due_after(&[24, 1, 1, 24]), 24);
         assert_eq!(due_after(&[1, 168, 1, 168, 168]), 1);
         assert_eq!(due_after(&[1, 24, 1, 168, 1, 24, 168]), 1);
+    }
+
+    #[test]
+    fn a_timer_that_has_run_twice_beside_a_plan_is_expected_until_it_is_forgotten() {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+        let settings = PlanSettings { to: "/mnt/ backup".into(), ..Default::default() };
+        let plan = BackupPlan { volumes: vec![VOL], settings, ..Default::default() };
+        c.state.plans.by_name.insert("db".into(), plan);
+        let mut expected_after = |op| {
+            c.must(op);
+            Vec::from_iter(c.state.backups[&VOL].by_place["/mnt/ backup"].expected_timers())
+        };
+        assert_eq!(expected_after(record(1, None, Some(7))), []);
+        assert_eq!(expected_after(record(8, None, Some(7))), [(7, 8)]);
+        assert_eq!(expected_after(record(15, Some("full"), Some(7))), [(7, 8)]);
+        let forget = BackupOp::ForgetPlace { volume: VOL, place: "/mnt/ backup".into() };
+        assert_eq!(expected_after(ClusterOp::Backup(forget)), []);
     }
 
     #[test]

@@ -16,8 +16,8 @@ use crate::level::Level;
 pub const TARGETS_MAX: usize = 16;
 /// So many of the newest backups in a target have their times on record.
 pub const TIMES_MAX: usize = 12;
-/// The most slower timers on record for one target.
-const SLOWER_MAX: usize = 8;
+/// The most timers on record for one target.
+const TIMERS_MAX: usize = 8;
 /// The longest path of a target on record, in bytes.
 const PLACE_BYTES_MAX: usize = 1000;
 
@@ -53,15 +53,25 @@ pub struct Target {
     pub failed: Option<Failure>,
     /// The seconds from one backup to the next, if a timer has named them.
     pub interval_s: Option<u64>,
-    /// The longer intervals that were named before a shorter one, from [`Level::BRANCHES`] on.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub slower_s: BTreeSet<u64>,
+    /// The timers that have backed up there, by their intervals, from [`Level::BRANCHES`] on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub timers: BTreeMap<u64, Timer>,
     /// The nodes that have found backups at this path.
     pub seen_by: BTreeSet<NodeId>,
     /// What each node has last found at this path, from [`Level::BRANCHES`] on. Without a plan, each node may have a
     /// directory of its own there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub looks: BTreeMap<NodeId, Look>,
+}
+
+/// What is known of one timer of a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timer {
+    /// The time of its last backup, or else of its first run, in seconds since 1970.
+    pub last: u64,
+    /// It has taken turns with another timer or a plan, so it is expected to go on. A timer that only precedes another
+    /// one was changed by an operator.
+    pub has_taken_turns: bool,
 }
 
 /// The directory that one node has found at a path.
@@ -199,7 +209,7 @@ pub enum BackupOp {
     Record { volume: VolumeId, run: BackupRun, failure: Option<String>, interval_s: Option<u64> },
     /// The volume is no longer backed up.
     Forget { volume: VolumeId },
-    /// The volume is no longer backed up to this directory.
+    /// The volume is no longer backed up to this directory. If a plan does that, only the timers beside it have ended.
     ForgetPlace { volume: VolumeId, place: String },
     /// The requesting node has found this in a directory.
     Found { place: String, holdings: Vec<(VolumeId, Holding)> },
@@ -278,17 +288,30 @@ impl Target {
         self.looks.insert(node, look);
     }
 
-    /// The interval that is due after a timer has named `interval_s`. A slower timer that takes turns with a faster one
-    /// must not hide that the faster one has died. Any other interval means that the operator has changed the timer.
-    pub(crate) fn interval_after(&mut self, interval_s: u64) -> u64 {
-        match self.interval_s {
-            Some(known) if known < interval_s && self.slower_s.contains(&interval_s) => return known,
-            Some(known) if known > interval_s && self.slower_s.len() < SLOWER_MAX => {
-                self.slower_s.insert(known);
-            }
-            _ => {}
+    /// Records the run of a timer with this interval, and returns the interval that is due from now on. A slower timer
+    /// that takes turns with a faster one must not hide that the faster one has died.
+    pub(crate) fn note_timer(&mut self, interval_s: u64, time: u64, has_failed: bool, has_plan: bool) -> u64 {
+        let known = self.timers.remove(&interval_s);
+        let has_taken_turns = known.is_some_and(|own| {
+            own.has_taken_turns || has_plan || self.timers.values().any(|other| other.last > own.last)
+        });
+        let last = match known {
+            Some(known) if has_failed => known.last,
+            _ => time,
+        };
+        if self.timers.len() >= TIMERS_MAX
+            && let Some((oldest, _)) = self.timers.iter().min_by_key(|(_, timer)| timer.last)
+        {
+            self.timers.remove(&oldest.clone());
         }
-        interval_s
+        self.timers.insert(interval_s, Timer { last, has_taken_turns });
+        self.expected_timers().map(|(interval_s, _)| interval_s).fold(interval_s, u64::min)
+    }
+
+    /// The interval and the last backup of each timer that has taken turns.
+    pub fn expected_timers(&self) -> impl Iterator<Item = (u64, u64)> {
+        let expected = self.timers.iter().filter(|(_, timer)| timer.has_taken_turns);
+        expected.map(|(interval_s, timer)| (*interval_s, timer.last))
     }
 
     /// Records the end of a run.

@@ -95,7 +95,12 @@ pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<
     check_level(&state, Level::SNAPSHOTS, "record backups")?;
     let targets = BackupStatus::of(&state, record, 0).map(|status| status.targets).unwrap_or_default();
     let mut meant = targets.iter().filter(|target| place.as_ref().is_none_or(|place| *place == target.place));
-    if let Some(plan) = meant.find_map(|target| target.plan.as_ref()) {
+    let plan = meant.find_map(|target| target.plan.as_ref());
+    let known = place.as_ref().and_then(|place| state.backups.get(&record.id)?.by_place.get(place));
+    let has_timers = known.is_some_and(|known| known.expected_timers().next().is_some());
+    if let Some(plan) = plan
+        && !has_timers
+    {
         return Err(RefusalKind::InUse.with(format!(
             "plan {plan} backs up volume {name}; `blkrepl backup plan {plan} --off` ends that, and `--to DIR` forgets \
              another directory"
@@ -111,6 +116,9 @@ pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<
         op = BackupOp::ForgetPlace { volume, place };
     }
     cluster.submit(ClusterOp::Backup(op)).await?;
-    let text = format!("no backup of {which} is on record or expected any more; no backup file was changed");
-    Ok(done(cluster, volume, text))
+    let text = match plan {
+        Some(plan) => format!("no timer's backup of {which} is expected any more, and plan {plan} goes on"),
+        None => format!("no backup of {which} is on record or expected any more"),
+    };
+    Ok(done(cluster, volume, text + "; no backup file was changed"))
 }
