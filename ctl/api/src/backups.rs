@@ -2,7 +2,7 @@
 
 mod series;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::mirrors::Role;
@@ -139,6 +139,9 @@ pub struct AncestryView {
     /// How often the directory's manifest had been changed, by the newest of its copies that the cluster has seen.
     #[serde(default)]
     pub serial: Option<u64>,
+    /// The mount points below which it has had backups in any directory.
+    #[serde(default)]
+    pub mounts: BTreeSet<String>,
 }
 
 /// One period in which a site is the source of a mirrored volume.
@@ -181,6 +184,7 @@ impl AncestryView {
             is_suspended: is_suspended(state, volume),
             may_record: state.level >= Level::BRANCHES && far.is_none_or(|far| far.site.is_some()),
             serial: sightings.filter_map(|it| it.serial).max(),
+            mounts: state.sightings(volume.id).filter_map(|it| it.mount).collect(),
         }
     }
 }

@@ -224,6 +224,7 @@ impl World {
             is_suspended: !machine.is_source,
             may_record: self.may_record,
             serial: machine.serial_of_former_plan,
+            mounts: BTreeSet::new(),
         };
         Evidence { record, bookmarks: machine.bookmarks.clone() }
     }

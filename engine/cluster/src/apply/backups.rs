@@ -8,7 +8,7 @@ use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::backups::{
-    BackupOp, BackupRecord, BackupRun, Removal, TARGETS_MAX, TIMES_MAX, Target, place_of,
+    BackupOp, BackupRecord, BackupRun, Removal, Sighting, TARGETS_MAX, TIMES_MAX, Target, place_of,
 };
 use crate::state::protection::Place;
 use crate::state::services::record::short_line;
@@ -18,14 +18,21 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
         return Err(Refused::NeedsLevel);
     }
     match op {
-        BackupOp::Forget { volume } => drop(state.backups.remove(&volume)),
+        BackupOp::Forget { volume } => {
+            let known = state.backups.get(&volume).into_iter().flat_map(|record| record.by_place.keys());
+            Vec::from_iter(known.cloned()).iter().for_each(|place| keep_mount(state, volume, place));
+            state.backups.remove(&volume);
+        }
         BackupOp::ForgetPlace { volume, place }
             if state.level >= Level::BRANCHES
                 && planned_places(state, volume).contains(&place_of(&place)) =>
         {
             target(state, volume, &place).timers.clear();
         }
-        BackupOp::ForgetPlace { volume, place } => forget_place(state, volume, &place_of(&place)),
+        BackupOp::ForgetPlace { volume, place } => {
+            keep_mount(state, volume, &place_of(&place));
+            forget_place(state, volume, &place_of(&place));
+        }
         BackupOp::Record { volume, .. } if !state.volumes.contains_key(&volume) => {
             return Err(Refused::NoSuchVolume(volume.to_string()));
         }
@@ -107,16 +114,25 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
 
 /// A plan no longer backs the volume up to this place. Only a sighting stays of the record.
 pub(super) fn leave_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
+    keep_sighting(state, volume, place, |sighting| sighting);
+    forget_place(state, volume, place);
+}
+
+/// An operator gives the backups at this place up. A later backup must still not land in the empty mount point.
+fn keep_mount(state: &mut ClusterState, volume: VolumeId, place: &str) {
+    keep_sighting(state, volume, place, |sighting| Sighting { serial: None, ..sighting });
+}
+
+fn keep_sighting(state: &mut ClusterState, volume: VolumeId, place: &str, reduce: fn(Sighting) -> Sighting) {
     let sighting = state.backups.get(&volume).and_then(|record| record.by_place.get(place)?.sighting(place));
     if let Some(sighting) = sighting
         && state.level >= Level::BRANCHES
     {
         let left = &mut state.ancestry.get_or_insert_with(volume, Default::default).left;
         left.retain(|other| other.place != place);
-        left.push(sighting);
+        left.push(reduce(sighting));
         left.drain(..left.len().saturating_sub(TARGETS_MAX));
     }
-    forget_place(state, volume, place);
 }
 
 /// The place has a record again, which is newer.

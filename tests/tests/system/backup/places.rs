@@ -138,6 +138,31 @@ fn a_new_plan_does_not_take_the_empty_mount_point_of_a_former_one() {
 }
 
 #[test]
+fn a_timer_does_not_take_the_empty_mount_point_of_a_disk_that_is_forgotten() {
+    const NAME: &str = "backup_forgotten_mount";
+    if let Some(reason) = mount::unavailable() {
+        return skipped(NAME, &reason);
+    }
+    with_backups(NAME, ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let point = top.with_file_name("share");
+        let run = |line: &str| finish(command(cluster, "n1", &point.join("db"), line));
+        let timer = "backup vol0 --to DIR --every 1d";
+        for image in ["first", "second"] {
+            let disk = SmallDisk::mount(&top.with_file_name(image), 16 * MIB as u64, &point)?;
+            run(timer)?.ok()?;
+            findings(cluster, &[])?;
+            drop(disk);
+            run("backup forget vol0 --to DIR")?.ok()?;
+            refused(&run(timer)?, &["was a mount point", "without --every"])?;
+            findings(cluster, &["backup_failed"])?;
+        }
+        let by_hand = run(BACKUP)?.ok()?.stderr;
+        ensure!(by_hand.contains("GOES TO THE DISK BELOW"), "{by_hand}");
+        run(timer)?.ok().map(drop)
+    });
+}
+
+#[test]
 fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
     with_backups("backup_namesake", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         json(command(cluster, "n1", &top.join("target"), "backup plan vol0 --to DIR --every 366d"))?;

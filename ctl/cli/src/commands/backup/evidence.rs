@@ -22,22 +22,30 @@ pub(super) fn on_record(
     directory: &Directory,
     interrupt: &Interrupt,
 ) -> Result<Vec<Evidence>, Refusal> {
+    let bare =
+        |it: &&VolumeView| AncestryView { id: it.id.clone(), name: it.name.clone(), ..Default::default() };
+    let records = if status.feature_level < Level::BRANCHES.into() {
+        volumes.iter().map(bare).collect()
+    } else {
+        ancestry(invocation, volumes, &directory.manifest().id, interrupt)?
+    };
+    Ok(records.into_iter().map(|record| Evidence { record, bookmarks: Vec::new() }).collect())
+}
+
+/// What a cluster at feature level 13 has on record of these volumes, and the directory with this id.
+pub(super) fn ancestry(
+    invocation: &Invocation,
+    volumes: &[&VolumeView],
+    directory: &str,
+    interrupt: &Interrupt,
+) -> Result<Vec<AncestryView>, Refusal> {
     let mut records = Vec::new();
     for some in volumes.chunks(IDS_MAX) {
-        if status.feature_level < Level::BRANCHES.into() {
-            let bare = |it: &&VolumeView| AncestryView {
-                id: it.id.clone(),
-                name: it.name.clone(),
-                ..Default::default()
-            };
-            records.extend(some.iter().map(bare));
-        } else {
-            let ids = some.iter().map(|volume| volume.id.clone()).collect();
-            let request = request::BackupAncestry { directory: directory.manifest().id.clone(), ids };
-            records.extend(patiently(interrupt, || invocation.ask(&request))?);
-        }
+        let ids = some.iter().map(|volume| volume.id.clone()).collect();
+        let request = request::BackupAncestry { directory: directory.into(), ids };
+        records.extend(patiently(interrupt, || invocation.ask(&request))?);
     }
-    Ok(records.into_iter().map(|record| Evidence { record, bookmarks: Vec::new() }).collect())
+    Ok(records)
 }
 
 /// Adds the bookmarks, which only a volume's primary knows.

@@ -2,10 +2,10 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::backups::{Holding, OpenFork, TargetStatus, place_of};
 use blkrepl_api::health::quoted;
 use blkrepl_api::storage::StorageKind;
@@ -190,8 +190,27 @@ impl<'a> Record<'a> {
                     );
                 }
             }
+            if let Some(point) = self.lacking_mount()? {
+                let text = format!("{} was a mount point with backups, and is none now", point.display());
+                ensure!(
+                    !is_regular,
+                    "{text}. Mount the storage first. To use the disk below it, make one backup there without --every"
+                );
+                console::err(format_args!("THIS BACKUP GOES TO THE DISK BELOW: {text}"));
+            }
         }
         Ok(())
+    }
+
+    /// The empty mount point in which the directory would lie, if the volumes have had backups below it.
+    fn lacking_mount(&self) -> Result<Option<PathBuf>> {
+        if self.status.feature_level < Level::BRANCHES.into() {
+            return Ok(None);
+        }
+        let known = evidence::ancestry(self.invocation, &self.volumes, "", self.interrupt)?;
+        let points = BTreeSet::from_iter(known.into_iter().flat_map(|it| it.mounts).map(PathBuf::from));
+        backup_target::lacking_mount(Path::new(&self.place), &points)
+            .with_context(|| format!("cannot read {}", self.place))
     }
 
     /// Fails if a plan of another cluster backs up there, so that a rehearsal adds nothing to the real backups.
