@@ -84,6 +84,27 @@ fn a_restore_and_a_check_neither_wait_for_a_backup_nor_hold_one_up() {
 }
 
 #[test]
+fn after_a_swap_of_names_a_restore_names_the_directory_of_the_present_volume() {
+    with_backups("backup_swapped", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("gold");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        for name in ["blue", "green"] {
+            must(&format!("volume create {name} --size {MIB} --label tier=gold"))?;
+        }
+        let typo = must("backup plan gold --label tier=Gold --to DIR --every 366d")?;
+        ensure!(typo.to_string().contains("has tier=gold"), "{typo}");
+        must("backup plan gold --label tier=gold")?;
+        findings(cluster, &[])?;
+        must("backup plan gold --off")?;
+        for (from, to) in [("blue", "old"), ("green", "blue")] {
+            wait_for("the name", SYNC_LIMIT, || must(&format!("volume rename {from} --to {to}")))?;
+        }
+        let restore = finish(command(cluster, "n1", &dir.join("blue"), "restore --from DIR --in-place"))?;
+        refused(&restore, &["a former volume blue", "was named green", "gold/green"])
+    });
+}
+
+#[test]
 fn a_directory_that_hangs_holds_up_no_other_of_its_plan() {
     with_backups("backup_rota", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("gold");

@@ -172,6 +172,8 @@ fn a_directory_with_the_name_of_a_plan_is_not_taken_silently() {
         ensure!(listed(&top.join("target"))?.len() == 2, "the plan's directory lacks the backup");
         let copy = told("cp -a target vol0 && blkrepl backup list vol0")?;
         ensure!(copy.contains("not the plan vol0"), "{copy}");
+        let written = told("mkdir vol0/more && blkrepl backup vol0 --to vol0/more")?;
+        ensure!(written.contains("not the plan vol0"), "{written}");
         let spelled = told("blkrepl backup list ./vol0")?;
         ensure!(!spelled.contains("not the plan"), "{spelled}");
         json(command(cluster, "n1", &top.join("all"), "backup plan gold --label a=b --to DIR --every 366d"))?;

@@ -53,7 +53,8 @@ impl Named {
     }
 }
 
-/// Warns if a relative `path` has backups, and is not in the target `to` of the plan whose name it begins with.
+/// Warns if a relative `path` is taken for a directory, and is not in the target `to` of the plan whose name it begins
+/// with.
 fn warn_of_namesake(path: &Path, plan: &str, to: &Path) {
     // The target is not looked at, because it may hang.
     let Ok(whole) = std::path::absolute(path) else { return };
@@ -69,12 +70,18 @@ fn warn_of_namesake(path: &Path, plan: &str, to: &Path) {
 
 /// The directory that a backup of these `volumes` is to go to. That of a plan with a label need not exist yet.
 pub(super) fn for_backup(invocation: &Invocation, path: &Path, volumes: &[String]) -> Result<PathBuf> {
-    // A directory that exists comes before a plan of its name, as in earlier releases.
-    if !path.is_relative() || path.exists() {
+    if !path.is_relative() {
         return Ok(path.into());
     }
     invocation.catch_up();
     let plans = invocation.ask(&request::BackupPlans { name: None }).unwrap_or_default();
+    // A directory that exists comes before a plan of its name, as in earlier releases.
+    if path.exists() {
+        if let Some(plan) = plans.iter().find(|plan| path.starts_with(&plan.name)) {
+            warn_of_namesake(path, &plan.name, Path::new(&plan.spec.settings.to));
+        }
+        return Ok(path.into());
+    }
     let Some(plan) = plans.iter().find(|plan| path == Path::new(&plan.name) && !plan.spec.labels.is_empty())
     else {
         return one(invocation, path, volumes);

@@ -105,7 +105,19 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     }
     let view = PlanView::of(&state, name, &plan);
     if view.groups.is_empty() {
-        text += "\nno volume has that label yet";
+        text += "\nTHE PLAN BACKS NOTHING UP, because no volume has that label yet";
+        let is_alike = |(key, value): &(&String, &String)| {
+            plan.labels.iter().any(|own| {
+                own.0.eq_ignore_ascii_case(key) && own.1.eq_ignore_ascii_case(value) && own != (*key, *value)
+            })
+        };
+        let alike = state
+            .volumes
+            .values()
+            .find_map(|volume| Some((&volume.name, volume.labels.iter().find(is_alike)?)));
+        text.extend(
+            alike.map(|(name, (key, value))| format!("; case matters, and volume {name} has {key}={value}")),
+        );
     } else if view.active().next().is_none() {
         text += "\nthe plan waits while this site is a standby, or a volume is unfinished";
     }

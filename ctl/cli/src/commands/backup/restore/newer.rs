@@ -52,6 +52,9 @@ impl RestoreArgs {
             if !history.trails_of(&image.volume_id).is_empty() {
                 self.check_one_trail(directory, image, &siblings)?;
             }
+            if let Some(status) = &status {
+                self.check_not_renamed(status, directory, image)?;
+            }
             let own = directory.manifest().images.iter().filter(|it| it.kept && it.is_same_volume(image));
             let newest = own.map(|it| it.time).filter(|time| self.allows_time(*time)).max();
             let mut all =
@@ -61,6 +64,30 @@ impl RestoreArgs {
             let weight = |newer: &&Newer| (!matches!(newer.place, Place::Elsewhere(_)), newer.time);
             if let Some(newer) = all.iter().max_by_key(weight) {
                 self.tell_of(newer, image)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if another volume has the name of an `image` now, and has a backup in another directory of the plan.
+    /// After a swap of names, the operator may mean either volume.
+    fn check_not_renamed(&self, status: &StatusView, directory: &Directory, image: &Image) -> Result<()> {
+        let Some(present) = status.volume(&image.volume).filter(|volume| volume.id != image.volume_id) else {
+            return Ok(());
+        };
+        let sought = Image::new("", &present.id, image.id, 0, 0);
+        for other in siblings::of(directory, &[&sought]) {
+            let mut own = other.manifest().images.iter().filter(|it| it.kept && it.volume_id == present.id);
+            if let Some(own) = own.rfind(|it| self.allows_time(it.time)) {
+                bail!(Refusal::invalid(format!(
+                    "{0} is of a former volume {1}; for that backup, add --at {0}. The present {1} was named {2}, and \
+                     has its backup in another directory of the plan: use --from {3} --at {4}",
+                    image.file,
+                    image.volume,
+                    own.volume,
+                    quoted(&other.path().to_string_lossy()),
+                    own.file
+                )));
             }
         }
         Ok(())
