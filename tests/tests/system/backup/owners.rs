@@ -1,6 +1,9 @@
 //! Plans, timers and readers in one directory leave each other alone.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use blkrepl_tests::proc::refused;
+use blkrepl_tests::status::ask;
 
 use super::*;
 
@@ -80,6 +83,30 @@ fn a_restore_and_a_check_neither_wait_for_a_backup_nor_hold_one_up() {
         restore.release()?;
         check_volume(cluster, "copy", &old)?;
         json(line("backup vol0 --to DIR")).and_then(|_| check_no_remains(dir))
+    });
+}
+
+#[test]
+fn a_timer_that_stops_beside_a_plan_is_overdue_until_it_is_forgotten() {
+    with_backups("backup_late_timer", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
+        let dir = &top.join("db");
+        let must = |line: &str| json(command(cluster, "n1", dir, line));
+        must("backup plan vol0 --to DIR --every 366d")?;
+        findings(cluster, &[])?;
+        // A timer's record is all that the cluster knows of it.
+        for days_ago in [21, 14] {
+            let time = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - days_ago * 86_400;
+            let request = serde_json::json!({
+                "op": "backup_record", "volume": "vol0", "time": time, "place": dir, "due_within": 7 * 86_400
+            });
+            ask::<Value>(&cluster.node("n1")?.admin, &request)?;
+        }
+        must("backup run vol0")?;
+        let late = findings(cluster, &["backup_overdue"])?.remove(0);
+        ensure!(text(&late["text"]).contains("the timer that backs volume vol0 up"), "{late}");
+        follow(cluster, text(&late["advice"]))?;
+        findings(cluster, &[])?;
+        refused(&finish(command(cluster, "n1", dir, "backup forget vol0 --to DIR"))?, &["--off"])
     });
 }
 
