@@ -35,8 +35,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Situation {
     plan: BackupPlan,
     last_due: u64,
-    /// The volumes that can be backed up, each with what has last filled it.
-    volumes: Vec<(VolumeId, Option<Fill>)>,
+    /// The volumes that can be backed up, each with what has last filled it, and the time of its last rollback.
+    volumes: Vec<(VolumeId, Option<Fill>, Option<u64>)>,
     /// Their services, which a backup describes.
     services: Vec<ServiceSpec>,
 }
@@ -46,8 +46,9 @@ impl Situation {
     pub(crate) fn of(state: &ClusterState, plan: &BackupPlan, now: u64) -> Option<Self> {
         let groups = groups_here(state, plan).into_values();
         let active = groups.filter(|group| !group.iter().any(|volume| is_suspended(state, volume))).flatten();
+        let rolled_back = |id| state.ancestry.get(id).and_then(|ancestry| ancestry.rolled_back);
         let (names, volumes): (BTreeSet<_>, _) =
-            active.map(|it| (&it.name, (it.id, it.fill.clone()))).unzip();
+            active.map(|it| (&it.name, (it.id, it.fill.clone(), rolled_back(&it.id)))).unzip();
         let specs = state.services.by_name.values().map(|service| &service.spec);
         (!names.is_empty()).then(|| Self {
             plan: BackupPlan { trouble: None, ..plan.clone() },

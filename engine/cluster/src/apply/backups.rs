@@ -100,6 +100,11 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 state.protection.expect(volume, guards);
             }
         }
+        BackupOp::RolledBack { volume, time } => {
+            if let Some(ancestry) = state.ancestry.get_mut(&volume) {
+                ancestry.rolled_back = Some(time);
+            }
+        }
         BackupOp::Vacant { name, guards } => {
             super::nodes::check_name("volume", &name)?;
             if state.volume_by_name(&name).is_none() {

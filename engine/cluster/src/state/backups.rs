@@ -218,6 +218,8 @@ pub enum BackupOp {
     /// A backup of a volume with this name was restored under another name. The volume that takes the name is to have
     /// the guards, unless the name is in use or the cluster knows what it had.
     Vacant { name: String, guards: Guards },
+    /// A rollback of the volume has begun at this time, so earlier backups may hold what an operator has rejected.
+    RolledBack { volume: VolumeId, time: u64 },
 }
 
 impl BackupOp {
@@ -225,7 +227,7 @@ impl BackupOp {
         match self {
             Self::Record { .. } | Self::Forget { .. } => Level::SNAPSHOTS,
             Self::ForgetPlace { .. } | Self::Found { .. } => Level::PLANS,
-            Self::Did { .. } | Self::Vacant { .. } => Level::BRANCHES,
+            Self::Did { .. } | Self::Vacant { .. } | Self::RolledBack { .. } => Level::BRANCHES,
         }
     }
 }

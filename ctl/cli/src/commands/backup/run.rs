@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::{CHECK_INTERVAL_S, GroupView, PlanView, is_due};
+use blkrepl_api::protection::is_in_future;
 use blkrepl_api::request::JobEnd;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, StatusView, client, request};
@@ -17,7 +18,7 @@ use blkrepl_disks::backup_target;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_host::{console, memory};
-use blkrepl_transfer::{go_on, is_blank, retold};
+use blkrepl_transfer::{go_on, is_blank, points_of, retold};
 use clap::{Args, ValueHint};
 
 use super::description;
@@ -325,9 +326,19 @@ fn not_due(job: &Job<'_>, directory: &Directory, plan: &PlanView) -> Result<Opti
     }
     let newest = survey.last_lasting(&job.evidence, terms).filter(|backup| {
         !is_due(&plan.spec.settings, Some(backup.time()), when::now())
+            && !is_rolled_back(job, *backup)
             && !description::is_outdated(job.invocation, &job.volumes, directory, *backup)
     });
     Ok(newest.map(Backup::time))
+}
+
+/// Whether a rollback of one of the job's volumes has followed the `backup`, and has ended.
+fn is_rolled_back(job: &Job<'_>, backup: Backup<'_>) -> bool {
+    let has_followed = |time| time >= backup.time() && !is_in_future(time, when::now());
+    let has_ended = |name| points_of(job.invocation, name).is_ok_and(|points| points.rollback.is_none());
+    let records = || job.evidence.iter().map(|evidence| &evidence.record);
+    records().any(|record| record.rolled_back.is_some_and(has_followed))
+        && records().all(|record| has_ended(&record.name))
 }
 
 /// Checks one directory, and records how that has ended.

@@ -9,9 +9,10 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::{ClusterOp, User, VolumeRecord};
+use blkrepl_cluster::state::backups::BackupOp;
+use blkrepl_cluster::{ClusterOp, Level, User, VolumeRecord};
 use blkrepl_membership::cluster::calls::payload::SnapshotStep;
-use blkrepl_membership::events::NewEvent;
+use blkrepl_membership::events::{NewEvent, wall_seconds};
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
@@ -80,6 +81,13 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
     for volume in volumes.iter().filter(|volume| volume.before_restore().is_some() || undoes(volume)) {
         let unfinished = volume.unfinished().map(|fill| fill.source);
         ops.cluster.submit(ClusterOp::SetFill { volume: volume.id, unfinished, fill: None }).await?;
+    }
+    // So does any other rollback, once it has ended.
+    for volume in volumes.iter().filter(|volume| state.ancestry.contains_key(&volume.id)) {
+        if state.level >= Level::BRANCHES {
+            let op = BackupOp::RolledBack { volume: volume.id, time: wall_seconds() };
+            ops.cluster.submit(ClusterOp::Backup(op)).await?;
+        }
     }
     for (snapshots, line) in all.iter().zip(&lines).filter(|(snapshots, _)| snapshots.rollback.is_none()) {
         ops.events.record(Some(&snapshots.volume), NewEvent::new(EventKind::RollbackStarted, line.clone()));
