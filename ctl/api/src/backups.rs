@@ -12,7 +12,7 @@ use blkrepl_cluster::state::backups::Target;
 pub use blkrepl_cluster::state::backups::{Holding, Look, OpenFork, Removal, TIMES_MAX, place_of};
 use blkrepl_cluster::state::labels::Labels;
 use blkrepl_cluster::state::plans::BackupPlan;
-pub use blkrepl_cluster::state::protection::{Former, Guard, Guards, Had};
+pub use blkrepl_cluster::state::protection::{Former, FormerPlan, Guard, Guards, Had};
 use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use serde::{Deserialize, Serialize};
 

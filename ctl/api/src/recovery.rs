@@ -160,6 +160,12 @@ impl Recovery {
         if is_in_place && lost.is_empty() && volumes.iter().any(|volume| !volume.serving) {
             data_ruined.text += "; have it served first";
         }
+        let mut unfinished =
+            volumes.iter().filter_map(|volume| volume.fill.as_ref().filter(|fill| !fill.is_finished));
+        if let Some(before) = unfinished.find_map(|fill| fill.before.as_ref()) {
+            data_ruined.text +=
+                &format!("; the snapshot {before} may have what the unfinished restore overwrites");
+        }
         data_ruined.text.extend(volumes.iter().find_map(|volume| other_branch(volume)));
         if ruined.is_none()
             && let Some(had) = volumes.iter().find_map(|volume| volume.lost_protection.get(&Guard::Backups))

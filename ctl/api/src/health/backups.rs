@@ -8,7 +8,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
-use crate::backups::{Former, Guard, Had, LateTimer, OpenFork, Removal, TargetStatus};
+use crate::backups::{Former, FormerPlan, Guard, Had, LateTimer, OpenFork, Removal, TargetStatus};
 use crate::groups::Groups;
 use crate::services::ServiceView;
 use crate::size::bytes;
@@ -80,6 +80,19 @@ pub fn on_node(node: Option<&String>) -> String {
     node.map(|node| format!(" on {node}")).unwrap_or_default()
 }
 
+/// The settings of the first plan that a volume has lost, and does not have again.
+fn lacking_plan(volume: &VolumeView) -> Option<&FormerPlan> {
+    let lost = &volume.lost_protection;
+    let is_back =
+        |plan: &FormerPlan| volume.targets().iter().any(|target| target.plan.as_ref() == Some(&plan.name));
+    match lost.get(&Guard::Backups).or(lost.get(&Guard::MoreBackups))?.former.as_ref()? {
+        Former::Plan(plan) => Some(plan),
+        // If the plan that is back has a new name, it is not known which one it replaces.
+        Former::Plans(all) if all.iter().any(is_back) => all.iter().find(|plan| !is_back(plan)),
+        _ => None,
+    }
+}
+
 /// The command that gives a volume its lost backup plan back, and the volume from which it takes that plan, if any.
 /// `group` has the volumes that have lost the plan together.
 fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (String, Option<String>) {
@@ -89,8 +102,7 @@ fn plan_again(groups: &Groups<'_>, volume: &VolumeView, group: &[&str]) -> (Stri
     {
         return (join, (!replaced.is_empty()).then(|| replaced.join(",")));
     }
-    let former = lost.get(&Guard::Backups).and_then(|had| had.former.as_ref());
-    let Some(Former::Plan { name: plan, labels, settings }) = former else {
+    let Some(FormerPlan { name: plan, labels, settings }) = lacking_plan(volume) else {
         return (groups.plan_command(name, group), None);
     };
     let flags = plans::flags(settings);
@@ -124,10 +136,8 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let group = one_group(groups.lost_with(volume), &alone);
     let (same_plan, taken_from) = plan_again(groups, volume, group);
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
-        (Guard::Backups | Guard::Group, _) => same_plan.clone(),
-        // The second plan needs another name, which is known only when the first one is back.
-        (Guard::MoreBackups, _) if lost.contains_key(&Guard::Backups) => same_plan.clone(),
-        (Guard::MoreBackups, _) => groups.plan_command(name, group),
+        // Several plans are advised one after the other.
+        (Guard::Backups | Guard::MoreBackups | Guard::Group, _) => same_plan.clone(),
         (Guard::Schedule, Some(Former::Schedule { keep, with })) => {
             let mut names = BTreeSet::from_iter(with.iter().filter(|it| groups.has(it)).map(String::as_str));
             names.insert(name);
@@ -415,6 +425,7 @@ pub(super) fn of_service(status: &StatusView, groups: &Groups<'_>, service: &Ser
 #[cfg(test)]
 mod tests {
     use blkrepl_cluster::fill::Fill;
+    use blkrepl_cluster::state::protection::more_backups;
 
     use super::*;
     use crate::fixture::{cluster, mirror, protect};
@@ -535,6 +546,24 @@ mod tests {
         let daily = labels::parse_new("tier=daily").unwrap();
         status.volumes[1].backup.as_mut().unwrap().targets[0].plan_labels = daily;
         assert!(advice(&status).ends_with("`blkrepl volume set v00 --label tier=daily`"));
+    }
+
+    #[test]
+    fn the_advice_after_two_lost_plans_has_the_settings_of_the_one_that_is_not_back() {
+        let mut status = cluster(1);
+        let labels = labels::parse_new("tier=gold").unwrap();
+        let settings = plans::PlanSettings { keep: "4x1w".parse().ok(), ..Default::default() };
+        let plans = ["gold", "offsite"].map(|name| FormerPlan::new(name, &labels, &settings));
+        let more = more_backups(plans.into()).unwrap();
+        protect(&mut status.volumes[0]);
+        status.volumes[0].lost_protection.insert(Guard::MoreBackups, more);
+        status.volumes[0].labels = labels;
+        for (back, lacking) in [("gold", "offsite"), ("offsite", "gold")] {
+            status.volumes[0].backup.as_mut().unwrap().targets[0].plan = Some(back.into());
+            let advice = lost(&Groups::of(&status), &status.volumes[0]).unwrap().2;
+            let command = format!("`blkrepl backup plan {lacking} --label tier=gold --to DIR --keep 4x1w`");
+            assert!(advice.ends_with(&command), "{advice}");
+        }
     }
 
     #[test]

@@ -135,10 +135,12 @@ pub(super) fn follow_promotion(state: &mut ClusterState, mirror: &Mirror) {
     let Some(outline) = &mirror.roster.far else { return };
     let told = |key| outline.volumes.iter().find(|volume| volume.key == key).map(|volume| &volume.guards);
     let had = |words: &str, former| Had { words: format!("{words} at the far site"), former };
-    // A mirror carries no labels. So a plan by label that shares its target with the far site may cover nothing here.
+    // A mirror carries no labels. So the plan that is meant for these volumes may cover nothing here: the only plan by
+    // label, or one that shares its target with the far site.
     let is_shared =
         |plan: &BackupPlan| outline.site.as_ref().is_some_and(|site| site.marks.contains(&plan.mark));
-    let by_label = state.plans.by_name.iter().find(|(_, plan)| !plan.labels.is_empty() && is_shared(plan));
+    let labelled = Vec::from_iter(state.plans.by_name.iter().filter(|(_, plan)| !plan.labels.is_empty()));
+    let by_label = labelled.iter().find(|(_, plan)| labelled.len() == 1 || is_shared(plan));
     let by_label = by_label.map(|(name, plan)| Former::of_plan(name, &plan.labels, &plan.settings));
     for (key, id) in mirror.keyed() {
         let Some(far) = told(key) else { continue };

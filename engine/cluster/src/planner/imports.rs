@@ -69,7 +69,8 @@ impl Round<'_> {
         };
         let Some(name) = import.volumes.iter().find(is_held) else { return Verdict::Done };
         let text = format!(
-            "its command is silent, and still holds the unfinished volume {name}; resume it, or else repeat it"
+            "its command is silent, and still holds the unfinished volume {name}. If that process is suspended, let it \
+             go on; or else repeat the command"
         );
         Verdict::Held(Refusal::failed(text).into())
     }

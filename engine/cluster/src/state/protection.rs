@@ -55,14 +55,9 @@ pub struct Had {
 #[serde(rename_all = "snake_case")]
 pub enum Former {
     /// Those of a backup plan.
-    Plan {
-        /// Its name; empty if it is the far site's.
-        name: String,
-        /// The labels of the volumes that it covers; none if it names its volumes.
-        labels: Labels,
-        /// Its other settings.
-        settings: Box<PlanSettings>,
-    },
+    Plan(FormerPlan),
+    /// Those of each of several backup plans.
+    Plans(Vec<FormerPlan>),
     /// Those of a snapshot schedule.
     Schedule {
         /// Its rule.
@@ -74,11 +69,31 @@ pub enum Former {
     Repair(u64),
 }
 
+/// A backup plan as it was.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FormerPlan {
+    /// Its name; empty if it is the far site's.
+    pub name: String,
+    /// The labels of the volumes that it covers; none if it names its volumes.
+    pub labels: Labels,
+    /// Its other settings.
+    pub settings: Box<PlanSettings>,
+}
+
+impl FormerPlan {
+    /// The settings of the plan with this name.
+    #[must_use]
+    pub fn new(name: &str, labels: &Labels, settings: &PlanSettings) -> Self {
+        Self { name: name.into(), labels: labels.clone(), settings: Box::new(settings.clone()) }
+    }
+}
+
 impl Former {
     /// The settings of the plan with this name.
     #[must_use]
     pub fn of_plan(name: &str, labels: &Labels, settings: &PlanSettings) -> Self {
-        Self::Plan { name: name.into(), labels: labels.clone(), settings: Box::new(settings.clone()) }
+        Self::Plan(FormerPlan::new(name, labels, settings))
     }
 }
 
@@ -98,10 +113,14 @@ impl Had {
     }
 }
 
-/// The words of [`Guard::MoreBackups`] for these plans.
+/// What [`Guard::MoreBackups`] has for these plans; `None` unless they are several.
 #[must_use]
-pub fn more_backups(plans: &[&String]) -> String {
-    format!("backups by several plans ({})", listed(plans))
+pub fn more_backups(plans: Vec<FormerPlan>) -> Option<Had> {
+    let words = format!(
+        "backups by several plans ({})",
+        listed(&Vec::from_iter(plans.iter().map(|plan| &plan.name)))
+    );
+    (plans.len() > 1).then_some(Had { words, former: Some(Former::Plans(plans)) })
 }
 
 /// What a volume was known by.
@@ -180,7 +199,9 @@ impl ClusterState {
             words: format!("the backup plan {name} to {place}"),
             former: Some(Former::of_plan(name, &plan.labels, &plan.settings)),
         });
-        let names = Vec::from_iter(plans.iter().map(|(name, ..)| *name));
+        let more = more_backups(
+            plans.iter().map(|(name, plan, _)| FormerPlan::new(name, &plan.labels, &plan.settings)).collect(),
+        );
         let group =
             plans.iter().find(|(_, plan, _)| plan.volumes.len() > 1).map(|(name, ..)| (*name).clone().into());
         let timed = || {
@@ -205,7 +226,7 @@ impl ClusterState {
             (Guard::Backups, planned.or_else(timed)),
             (Guard::Schedule, schedule),
             (Guard::Mirror, self.mirror_of(volume.id).map(|(name, _)| format!("the mirror {name}").into())),
-            (Guard::MoreBackups, (names.len() > 1).then(|| more_backups(&names).into())),
+            (Guard::MoreBackups, more),
             (Guard::Group, group),
             (Guard::Grants, volume.grants.as_ref().map(|_| String::from("grants").into())),
             (Guard::Repair, repair),

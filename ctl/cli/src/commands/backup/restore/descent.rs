@@ -1,7 +1,7 @@
 //! A restore is an operator's choice of a branch, so the backups that follow it are no surprise.
 
 use anyhow::Result;
-use blkrepl_api::backups::{Deed, Former, Guard, Guards, Had};
+use blkrepl_api::backups::{Deed, Former, FormerPlan, Guard, Guards, Had};
 use blkrepl_api::request;
 use blkrepl_backup::{Directory, Format, History, Image};
 use blkrepl_cluster::Level;
@@ -35,8 +35,9 @@ impl Restore<'_> {
             let timed =
                 part.image.every_s.map(|_| format!("regular backups to {}", self.args.from.display()));
             had.extend(planned.or(timed.map(Had::from)).map(|backups| (Guard::Backups, backups)));
-            let plans = Vec::from_iter(setup.plans.keys());
-            had.extend((plans.len() > 1).then(|| (Guard::MoreBackups, more_backups(&plans).into())));
+            let plans =
+                setup.plans.iter().map(|(name, plan)| FormerPlan::new(name, &plan.labels, &plan.settings));
+            had.extend(more_backups(plans.collect()).map(|more| (Guard::MoreBackups, more)));
             had.extend(
                 setup.mirrors.keys().next().map(|name| (Guard::Mirror, format!("the mirror {name}").into())),
             );

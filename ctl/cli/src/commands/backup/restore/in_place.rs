@@ -164,8 +164,10 @@ impl Restore<'_> {
         let same = if is_named { None } else { own.or(self.twin_of(image, status)) };
         // The volume has been renamed, and --volume names the one that has its name now.
         let same = same.filter(|same| is_asked_for(&same.name) || status.volume(&part.name).is_none());
-        let missing =
-            format!("no volume is named '{}'; without --in-place, the command creates it", part.name);
+        let missing = format!(
+            "no volume is named '{}'; without --in-place, the command creates it, and --as names another volume",
+            part.name
+        );
         let volume = same.or(status.volume(&part.name)).ok_or(RefusalKind::NotFound.with(missing))?;
         let name = &volume.name;
         if let Some(mirror) = mirror_of(status, name).filter(|mirror| mirror.role != MirrorRole::Source) {

@@ -113,7 +113,8 @@ impl Restore<'_> {
             lines.push(format!("service {name}:\n  {}", to_toml(&spec).trim_end().replace('\n', "\n  ")));
             if !dropped.is_empty() {
                 lines.push(format!(
-                    "service {name} no longer names what this cluster lacks: {}",
+                    "service {name} no longer names what this cluster lacks: {}. If that comes back, ADD IT AGAIN with \
+                     `blkrepl service set {name} --file FILE`",
                     dropped.join(", ")
                 ));
             }
