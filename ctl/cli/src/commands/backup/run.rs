@@ -249,6 +249,8 @@ impl BackupRunArgs {
             }
             let mut taken = match not_due(&job, &directory, plan)? {
                 Some(time) => Taken { skipped: true, time: Some(time), ..Taken::default() },
+                // The change has given the plan another turn. A volume that has left must get no newer backup here.
+                None if is_planned && has_changed(invocation, plan, group) => return Ok(Default::default()),
                 None => job.take(&mut directory)?,
             };
             let pruned = job.prune(&mut directory, &mut taken);
@@ -270,10 +272,20 @@ impl BackupRunArgs {
 
 /// Whether the plan was removed or moved during the work. No later backup would then end a failure on record.
 fn has_left(invocation: &Invocation, plan: &PlanView, group: &GroupView) -> bool {
+    present_groups(invocation, plan).is_ok_and(|all| all.iter().all(|now| now.place != group.place))
+}
+
+/// Whether the directory of a `group` is for other volumes now, or for none.
+fn has_changed(invocation: &Invocation, plan: &PlanView, group: &GroupView) -> bool {
+    let is_same = |now: &GroupView| now.place == group.place && now.volumes == group.volumes;
+    present_groups(invocation, plan).is_ok_and(|all| !all.iter().any(is_same))
+}
+
+/// The directories that a plan has now; none if it was removed.
+fn present_groups(invocation: &Invocation, plan: &PlanView) -> Result<Vec<GroupView>, Refusal> {
     invocation.catch_up();
-    let has_it =
-        |now: &PlanView| now.name == plan.name && now.groups.iter().any(|it| it.place == group.place);
-    invocation.ask(&request::BackupPlans { name: None }).is_ok_and(|plans| !plans.iter().any(has_it))
+    let plans = invocation.ask(&request::BackupPlans { name: None })?;
+    Ok(plans.into_iter().filter(|now| now.name == plan.name).flat_map(|now| now.groups).collect())
 }
 
 /// The rule of a plan.
