@@ -10,11 +10,20 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     run_ok("cp", &[Path::new("-aT"), from, to], COMMAND_LIMIT).map(drop)
 }
 
+/// Whether a plan's job runs for the node with this `admin` socket.
+fn has_job(admin: &Path) -> bool {
+    let start = format!("\0--admin\0{}\0backup\0run\0--job\0", admin.display());
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|it| fs::read_to_string(it.path().join("cmdline")).is_ok_and(|line| line.contains(&start)))
+}
+
 /// Stops all nodes, gives `work` the directory and the name of each, and starts them again.
 fn while_stopped(cluster: &mut Cluster, work: impl Fn(&Path, &str) -> Result<()>) -> Result<()> {
     let names = Vec::from_iter(cluster.nodes()?.into_iter().map(|node| node.name));
     cluster.kill_at_once(&names)?;
     for node in cluster.nodes()? {
+        // A job outlives its node by seconds, but not its machine.
+        wait_until("the end of the node's job", SYNC_LIMIT, || !has_job(&node.admin))?;
         work(node.config.parent().context("no directory")?, &node.name)?;
     }
     names.iter().try_for_each(|name| cluster.restart(name))?;
