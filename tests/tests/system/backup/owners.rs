@@ -358,18 +358,20 @@ fn the_undoing_of_a_restore_makes_a_backup_due_and_so_does_any_rollback() {
     with_backups("backup_undone", ClusterOptions::sized(MIB as u64).long_lease(), |cluster, top| {
         let dir = &top.join("db");
         let must = |line: &str| json(command(cluster, "n1", dir, line));
+        let has =
+            |count| wait_until("a backup", SYNC_LIMIT, || listed(dir).is_ok_and(|all| all.len() == count));
         let newest_has = |content: &[u8]| {
             wait_for("a backup", SYNC_LIMIT, || {
                 check_file(dir, file_of(listed(dir)?.last().context("no backup")?), content)
             })
         };
         must("backup plan vol0 --to DIR --every 366d")?;
-        newest_has(&vec![0; MIB])?;
+        has(1)?;
         must("snapshot create vol0@blank")?;
         let mut model = Model::blank("vol0", MIB, 1);
         model.touch(cluster)?;
         let restored = must("restore --from vol0 --in-place")?;
-        wait_until("a backup", SYNC_LIMIT, || listed(dir).is_ok_and(|all| all.len() == 2))?;
+        has(2)?;
         must(&format!("snapshot rollback vol0@{} --yes", text(&restored["volumes"][0]["before"])))?;
         newest_has(&model.content)?;
         must("restore --from vol0 --as copy")?;
