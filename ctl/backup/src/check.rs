@@ -231,6 +231,9 @@ impl<'d> Checker<'d> {
                 }
                 Err(Damage(why)) => drop(verdict.damage.get_or_insert(why)),
             }
+        } else if image.is_corrupt {
+            // qemu reads a lost table as an empty one, and no hash would tell.
+            directory.check_length(image)?;
         } else {
             verdict.damage = judged(check_header(directory, image))?.err().map(|damage| damage.0);
         }

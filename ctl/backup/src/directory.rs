@@ -265,7 +265,9 @@ impl Directory {
                 lengths.insert(name, entry.metadata().map_or(0, |file| file.len()));
             }
         }
-        let is_doubtful = |image: &&Image| lengths.get(&image.file).is_none_or(|len| *len < image.file_bytes);
+        let is_doubtful = |image: &&Image| {
+            image.is_corrupt || lengths.get(&image.file).is_none_or(|len| *len < image.file_bytes)
+        };
         // An unfinished image has no file yet, and nothing rests on it.
         let doubtful = self.manifest.needed().into_iter().filter(is_doubtful);
         let short = |image: &Image| Some((image.file.clone(), self.check_length(image).err()?.to_string()));
@@ -523,6 +525,7 @@ impl Directory {
             length >= *file_bytes,
             Damage(format!("{file} is truncated: it has {length} of {file_bytes} bytes"))
         );
+        ensure!(!image.is_corrupt, Damage(format!("{file} is truncated, or its tables are damaged")));
         Ok(())
     }
 

@@ -156,12 +156,11 @@ impl Manifest {
 }
 
 /// What the name and the header of a file say. No hash vouches for it, and no rule removes it. `None` if it
-/// is no sound image.
+/// has no header.
 fn from_header(directory: &Directory, file: &str) -> Result<Option<Image>> {
     let Some(mut image) = from_name(file) else { return Ok(None) };
-    let checked =
-        qemu::header(directory, file).and_then(|header| qemu::check_tables(directory, file).map(|()| header));
-    let Ok(header) = judged(checked)? else { return Ok(None) };
+    let Ok(header) = judged(qemu::header(directory, file))? else { return Ok(None) };
+    image.is_corrupt = judged(qemu::check_tables(directory, file))?.is_err();
     image.base = header.backing_filename;
     image.size = header.virtual_size;
     image.file_bytes = directory.length(&image)?;

@@ -230,6 +230,9 @@ pub struct Image {
     /// Its entry was lost, and is rebuilt from the file alone. So `hash` says nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_hash: bool,
+    /// Its entry is rebuilt from a file that fails `qemu-img check`, as when the file was cut short.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_corrupt: bool,
 }
 
 impl Image {
@@ -299,6 +302,7 @@ impl Image {
             full_bytes: 0,
             puts_off_full: false,
             lacks_hash: false,
+            is_corrupt: false,
         }
     }
 }

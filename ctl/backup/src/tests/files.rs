@@ -76,7 +76,7 @@ fn images_without_labels_come_back_unproven_and_no_rule_removes_them() {
 }
 
 #[test]
-fn an_image_without_a_label_is_never_proven_and_is_no_backup_if_it_was_cut_short() {
+fn an_image_without_a_label_is_never_proven_and_is_damaged_if_it_was_cut_short() {
     let Some((_top, rig)) = with_backups("backup_cut_short", Format::Third) else { return };
     let before = rig.listed();
     let newest = before.last().unwrap();
@@ -89,7 +89,11 @@ fn an_image_without_a_label_is_never_proven_and_is_no_backup_if_it_was_cut_short
     assert_eq!(holding.proven, None);
     let file = fs::OpenOptions::new().write(true).open(rig.path.join(&newest.file)).unwrap();
     file.set_len(newest.file_bytes * 2 / 5).unwrap();
-    assert!(rig.listed().iter().all(|image| image.file != newest.file));
+    let directory = rig.read();
+    assert_eq!(Vec::from_iter(directory.listing().problems.into_keys()), [&newest.file]);
+    assert_eq!(Vec::from_iter(check(&directory).unwrap().losses.keys()), [&newest.file]);
+    let reader = ImageReader::open(&directory, directory.manifest().images.last().unwrap()).unwrap();
+    assert!(reader.check_files().is_err() && reader.read(true, |_| Ok(())).unwrap().is_some());
 }
 
 #[test]
