@@ -15,6 +15,7 @@ use crate::directory::Directory;
 use crate::layers::Piece;
 use crate::listing::Mark;
 use crate::manifest::{Image, Manifest};
+use crate::ranges::Ranges;
 use crate::sums::Sums;
 use crate::{Damage, judged};
 
@@ -106,11 +107,12 @@ impl Plan {
         is_due.then(|| full_bytes(manifest, last))
     }
 
-    /// About how much of a full image the data of the base would take: of each file, the share that is not replaced.
-    pub(crate) fn base_bytes(&self) -> u64 {
+    /// About how much of a full image the data of the base would take: of each file, the share that neither a later
+    /// file nor the `own` blocks of the image replace.
+    pub(crate) fn base_bytes(&self, own: &Ranges) -> u64 {
         let mut live = vec![0; self.below.len()];
         for Piece { range, layer } in self.data_below(0..self.image.size) {
-            live[layer] += u128::from(range.end - range.start);
+            live[layer] += own.gaps(range).map(|gap| u128::from(gap.end - gap.start)).sum::<u128>();
         }
         let share = |((image, sums), live): (&(Image, Sums), u128)| {
             let all = sums.data().map(|range| u128::from(range.end - range.start)).sum::<u128>();

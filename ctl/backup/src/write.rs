@@ -20,7 +20,7 @@ use crate::layers::Piece;
 use crate::listing::Mark;
 use crate::manifest::Image;
 use crate::qemu::{self, CLUSTERS, PIECE_BYTES_MAX, Served};
-use crate::ranges::divided;
+use crate::ranges::{Ranges, divided};
 use crate::scan::wrong_blocks;
 use crate::sums::SumsWriter;
 use crate::{judged, room};
@@ -317,9 +317,8 @@ impl<'d> ImageWriter<'d> {
 
     /// Reads the complete and stable file back, and gives it its name.
     fn finish(self) -> Result<Written> {
-        let base_bytes = self.plan.base_bytes();
-        let Self { directory, plan: Plan { image, why, .. }, cluster, served, sums, changed_bytes, .. } =
-            self;
+        let Self { directory, plan, cluster, served, sums, changed_bytes, .. } = self;
+        let image = &plan.image;
         let file = partial(&image.file);
         served.close()?;
         if !image.size.is_multiple_of(cluster) {
@@ -329,16 +328,15 @@ impl<'d> ImageWriter<'d> {
         let proof = || -> Result<_> {
             let hashed = directory.hash_file(&file)?;
             let sums = sums.finish()?;
-            Ok(wrong_blocks(directory, (&file, &image), &sums)?.is_empty().then_some(hashed))
+            Ok(wrong_blocks(directory, (&file, image), &sums)?.is_empty().then_some((hashed, sums)))
         };
-        let (file_bytes, hash) =
+        let ((file_bytes, hash), sums) =
             judged(proof())?.ok().flatten().context("it does not read back as it was written")?;
-        directory.finish_sums(&image)?;
+        directory.finish_sums(image)?;
         directory.rename(&file, &image.file)?;
-        // The blocks that this image replaces count twice, until the next one. But no image is much longer than its
-        // volume.
-        let longest = image.size.saturating_add(image.size / 16).max(file_bytes).max(base_bytes);
-        let full_bytes = base_bytes.saturating_add(file_bytes).min(longest);
+        let own = Ranges::from_iter(sums.extents.iter().map(|extent| extent.range.clone()));
+        let full_bytes = plan.base_bytes(&own).saturating_add(file_bytes);
+        let Plan { image, why, .. } = plan;
         Ok(Written {
             image: Image { kept: true, file_bytes, full_bytes, file_hash: Some(hash), ..image },
             changed_bytes,

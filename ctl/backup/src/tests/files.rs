@@ -120,6 +120,16 @@ fn a_full_image_that_does_not_fit_is_put_off_and_health_learns_its_size() {
 }
 
 #[test]
+fn the_estimate_of_a_full_image_counts_a_replaced_block_once() {
+    let Some((_top, mut rig)) = Rig::new("backup_estimate", 4096 * BLOCK) else { return };
+    rig.write(0..512);
+    let full = rig.back_up().image.file_bytes;
+    rig.write(0..512);
+    let increment = rig.back_up().image;
+    assert!(increment.base.is_some() && increment.full_bytes < full * 5 / 4, "{full}: {increment:?}");
+}
+
+#[test]
 fn a_new_chain_begins_while_its_full_image_still_fits() {
     for (keep, begins) in [("3x1h", true), ("99x1y,3x1h", false)] {
         let Some((_top, mut rig)) = Rig::new("backup_ballast", 64 * BLOCK) else { return };
