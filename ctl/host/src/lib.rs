@@ -11,6 +11,7 @@
 //! args, errors, progress values of flags, error texts and progress lines of commands
 //! remote_place           refuses a path such as s3:shop
 //! first_process          the parent of a node in a container
+//! hanging                gives up waiting for a call that hangs
 //! console                printing that does not fail when the reader has exited
 //! memory, signals, sync, task, random, kernel, netlink, system_text
 //!                        small services of the kernel and the runtime
@@ -25,6 +26,7 @@ pub mod config;
 pub mod console;
 pub mod errors;
 pub mod first_process;
+pub mod hanging;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
 pub mod kernel;
 pub mod log;

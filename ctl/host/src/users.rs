@@ -8,13 +8,12 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::loops;
 use crate::mounts::{self, Mount};
+use crate::{hanging, loops};
 
 /// Timeout for opening a device. The first open of a new device reads its partition table, and so may wait for a
 /// primary.
@@ -34,25 +33,21 @@ pub enum Claim {
 
 /// Opens a device exclusively (`O_EXCL`), with a timeout.
 pub fn claim(node: &Path) -> Claim {
-    let (tell, told) = mpsc::channel();
     let node = node.to_owned();
-    let open = move || {
-        let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        // After the timeout the receiver is gone, and the descriptor is closed at once.
-        let _unheard = tell.send(rustix::fs::open(&node, flags, Mode::empty()));
-    };
-    if let Err(error) = std::thread::Builder::new().name("claim".into()).spawn(open) {
-        tracing::warn!("cannot start a thread to open the device: {error}");
-        return Claim::Unopened;
-    }
-    match told.recv_timeout(OPEN_TIMEOUT) {
-        Ok(Ok(fd)) => Claim::Ours(fd),
-        Ok(Err(rustix::io::Errno::BUSY)) => Claim::Taken,
-        Ok(Err(error)) => {
+    let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    // A descriptor that comes after the timeout is closed at once.
+    match hanging::within(OPEN_TIMEOUT, move || rustix::fs::open(&node, flags, Mode::empty())) {
+        Ok(Some(Ok(fd))) => Claim::Ours(fd),
+        Ok(Some(Err(rustix::io::Errno::BUSY))) => Claim::Taken,
+        Ok(Some(Err(error))) => {
             tracing::debug!("cannot open the device: {error}");
             Claim::Unopened
         }
-        Err(_) => Claim::Unopened,
+        Ok(None) => Claim::Unopened,
+        Err(error) => {
+            tracing::warn!("cannot start a thread to open the device: {error}");
+            Claim::Unopened
+        }
     }
 }
 

@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use blkrepl_api::health::{is_standby, mirror_of};
 use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView};
@@ -15,6 +14,7 @@ use blkrepl_backup::{Directory, Evidence, Image, Terms};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::state::plans::place_by_label;
 use blkrepl_disks::backup_target;
+use blkrepl_host::hanging;
 use blkrepl_host::signals::Interrupt;
 
 use super::evidence;
@@ -181,8 +181,7 @@ fn in_time<T: Send + 'static>(
     invocation: &Invocation,
     look: impl FnOnce(&Invocation) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (answer, answered) = mpsc::channel();
     let socket = invocation.socket.clone();
-    std::thread::Builder::new().spawn(move || answer.send(look(&Invocation::new(socket, false))).is_ok())?;
-    answered.recv_timeout(LOOK_TIMEOUT).unwrap_or_else(|_| Err(anyhow!("the directory does not answer")))
+    hanging::within(LOOK_TIMEOUT, move || look(&Invocation::new(socket, false)))?
+        .context("the directory does not answer")?
 }

@@ -70,11 +70,9 @@ fn ask(socket: PathBuf, seconds: u64) -> anyhow::Result<StatusView> {
         "the node at {} did not answer within {seconds} s; see its log, or raise --timeout",
         socket.display()
     );
-    let (answer, answered) = std::sync::mpsc::channel();
-    // The thread is never joined: if it hangs, it ends with the process.
-    let asking = move || drop(answer.send(status(&socket, limit)));
-    std::thread::Builder::new().spawn(asking).map_err(|error| anyhow!("cannot start a thread: {error}"))?;
-    Ok(answered.recv_timeout(limit).map_err(|_| anyhow!(silent))??)
+    let answer = blkrepl_host::hanging::within(limit, move || status(&socket, limit))
+        .map_err(|error| anyhow!("cannot start a thread: {error}"))?;
+    Ok(answer.ok_or_else(|| anyhow!(silent))??)
 }
 
 /// Asks the node for its status. The node's own wait for other nodes is limited, so that its report of a dead node

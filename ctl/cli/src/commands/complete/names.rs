@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use blkrepl_api::{Request, client, request};
+use blkrepl_host::hanging;
 use serde_json::Value;
 
 /// Timeout of a lookup. A status takes more than half a second if any other node does not answer the asked node.
@@ -33,16 +33,10 @@ pub(super) enum Names {
 impl Names {
     /// The names of this kind that the node at `socket` knows.
     pub(super) fn look_up(self, socket: &Path) -> BTreeSet<String> {
-        let (tell, told) = mpsc::channel();
         let socket = socket.to_owned();
-        // Use a thread, because `connect` blocks without a timeout while the node's listen queue is full. The thread
-        // ends with the process.
-        let _without_one_no_answer = std::thread::Builder::new().spawn(move || tell.send(self.ask(&socket)));
-        told.recv_timeout(LOOKUP_TIMEOUT)
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|name| is_plain(name))
-            .collect()
+        // `connect` blocks without a timeout while the node's listen queue is full.
+        let names = hanging::within(LOOKUP_TIMEOUT, move || self.ask(&socket)).unwrap_or_default();
+        names.into_iter().flatten().filter(|name| is_plain(name)).collect()
     }
 
     fn ask(self, socket: &Path) -> Vec<String> {
