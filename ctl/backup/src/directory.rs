@@ -296,7 +296,7 @@ impl Directory {
 
     /// Whether the directory at `path` may have backups of the volumes of these images, under any name. This is cheaper
     /// than reading the manifest.
-    pub fn may_have(path: &Path, images: &[&Image]) -> Result<bool> {
+    pub fn may_have(path: &Path, images: &[Image]) -> Result<bool> {
         fs::read_dir(path)?;
         Ok(newest_files(path).iter().any(|(volume, file)| {
             // Without a label, only the manifest tells whose the file is.

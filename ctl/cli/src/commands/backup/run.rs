@@ -63,13 +63,13 @@ struct Common {
 }
 
 impl Common {
-    fn of(plan: &PlanView) -> Result<Self> {
+    fn of(plan: &PlanView) -> Self {
         let settings = &plan.spec.settings;
         let has_directories = !plan.spec.labels.is_empty();
-        Ok(Self {
+        Self {
             options: Options::new(!settings.no_compress, settings.rate),
-            trails: if has_directories { Trails::scan(Path::new(&settings.to))? } else { Trails::default() },
-        })
+            trails: if has_directories { Trails::scan(Path::new(&settings.to)) } else { Trails::default() },
+        }
     }
 }
 
@@ -86,7 +86,8 @@ impl BackupRunArgs {
 
     fn by_hand(&self, invocation: &Invocation, interrupt: &Interrupt) -> Result<()> {
         let plan = self.plan(invocation)?;
-        let common = Common::of(&plan)?;
+        let common = Common::of(&plan);
+        common.trails.unread.iter().for_each(console::err);
         let mut all = Vec::new();
         let mut failures = Vec::new();
         let idle = "the plan has no volume that can be backed up now; `blkrepl backup plan` tells why";
@@ -126,7 +127,9 @@ impl BackupRunArgs {
 
     /// Works on the directories in the order that the [`Rota`] gives, each on a thread of its own.
     fn work_on_all(&self, invocation: &Invocation, mut plan: PlanView, interrupt: &Interrupt) -> Result<()> {
-        let common = &Common::of(&plan)?;
+        let common = &Common::of(&plan);
+        // The node logs what a job prints.
+        common.trails.unread.iter().for_each(console::out);
         let started = Instant::now();
         let mut rota = Rota::default();
         let mut unserved = unserved_volumes(invocation, &plan);

@@ -2,28 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use blkrepl_api::backups::OpenFork;
 use blkrepl_api::{StatusView, VolumeView, when};
 use blkrepl_backup::{Directory, Format, History, Image, Manifest, Surroundings, Survey};
 use blkrepl_disks::backup_target;
-use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_host::{console, hanging};
 
 use super::evidence;
 use super::points::impatient;
 use crate::run::Invocation;
 
-/// How long a job waits for one directory. That may be a share that hangs, and must not hold up the other backups.
+/// How long a command waits for one directory. That may be a share that hangs, and must not hold up the others.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// In which directories of a target each volume has a trail.
 #[derive(Default)]
 pub(super) struct Trails {
     by_volume: BTreeMap<String, Vec<Scanned>>,
+    /// A sentence for each directory that could not be read.
+    pub(super) unread: Vec<String>,
 }
 
 /// One directory of a target.
@@ -35,35 +37,47 @@ struct Scanned {
     serial: u64,
 }
 
+impl Scanned {
+    /// The directory at `path`, and the ids of the volumes that have a trail there; `None` if it has no backups.
+    fn read(path: &Path) -> Result<Option<(Self, Vec<String>)>> {
+        if !is_sibling(path) || Directory::is_absent(path) {
+            return Ok(None);
+        }
+        let directory = Directory::for_reading(path, &impatient())?;
+        let Manifest { id, serial, .. } = directory.manifest();
+        let trails = History::of(directory.manifest()).trails();
+        let volumes = trails.iter().map(|trail| trail.volume_id.clone()).collect();
+        Ok(Some((Self { path: path.into(), id: id.clone(), serial: *serial }, volumes)))
+    }
+}
+
 impl Trails {
     /// Reads the manifests of all directories of a target.
-    pub(super) fn scan(target: &Path) -> Result<Self> {
-        let (report, reports) = mpsc::channel();
-        let target = target.to_owned();
-        std::thread::Builder::new().spawn(move || {
-            for path in paths_in(&target) {
-                let Ok(directory) = Directory::for_reading(&path, &impatient()) else { continue };
-                let Manifest { id, serial, .. } = directory.manifest();
-                let trails = History::of(directory.manifest()).trails();
-                let volumes = Vec::from_iter(trails.iter().map(|trail| trail.volume_id.clone()));
-                let _job_has_gone_on =
-                    report.send((Scanned { path, id: id.clone(), serial: *serial }, volumes));
+    pub(super) fn scan(target: &Path) -> Self {
+        Self::scan_within(target, SCAN_TIMEOUT)
+    }
+
+    fn scan_within(target: &Path, limit: Duration) -> Self {
+        let mut trails = Self::default();
+        let mut all = Vec::new();
+        for path in paths_in(target) {
+            match look(&path, limit, Scanned::read) {
+                Ok(scanned) => all.extend(scanned),
+                Err(why) => trails.unread.push(unread(&path, &why)),
             }
-        })?;
-        let all = Vec::from_iter(std::iter::from_fn(|| reports.recv_timeout(SCAN_TIMEOUT).ok()));
+        }
         let mut serials = BTreeMap::new();
         for (Scanned { id, serial, .. }, _) in &all {
             let highest = serials.entry(id).or_insert(*serial);
             *highest = (*highest).max(*serial);
         }
-        let mut trails = Self::default();
         // An operator may have put a copy of a directory beside it.
         for (scanned, volumes) in all.iter().filter(|(it, _)| it.serial == serials[&it.id]) {
             for volume in volumes {
                 trails.by_volume.entry(volume.clone()).or_default().push(scanned.clone());
             }
         }
-        Ok(trails)
+        trails
     }
 
     /// The directories in which a volume has a trail, other than its `own`.
@@ -134,24 +148,61 @@ pub(super) fn target_of(directory: &Directory) -> Option<&Path> {
 /// The other directories of its target that have backups of these images' volumes. A new cluster has no record of them.
 pub(super) fn of(directory: &Directory, images: &[&Image]) -> Vec<Directory> {
     let mut all = Vec::new();
+    let images = Arc::<[Image]>::from_iter(images.iter().copied().cloned());
     for path in target_of(directory).into_iter().flat_map(paths_in).filter(|path| path != directory.path()) {
-        let opened = Directory::may_have(&path, images)
-            .and_then(|may| may.then(|| Directory::for_reading(&path, &impatient())).transpose());
-        match opened {
+        let images = Arc::clone(&images);
+        let may_have = move |path: &Path| Ok(is_sibling(path) && Directory::may_have(path, &images)?);
+        let open = || Directory::for_reading(&path, &impatient());
+        match look(&path, SCAN_TIMEOUT, may_have).and_then(|may| may.then(open).transpose()) {
             Ok(other) => all.extend(other.filter(|other| other.path() != directory.path())),
-            Err(why) => {
-                console::err(format_args!(
-                    "it is not known whether {} has a newer backup: {why:#}",
-                    path.display()
-                ));
-            }
+            Err(why) => console::err(unread(&path, &why)),
         }
     }
     all
 }
 
-/// The directories of a target, except those that are targets themselves.
+/// Does `work` on a directory that may hang.
+fn look<T: Send + 'static>(
+    path: &Path,
+    limit: Duration,
+    work: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let own = path.to_owned();
+    hanging::within(limit, move || work(&own))?.context("it does not answer")?
+}
+
+fn unread(path: &Path, why: &anyhow::Error) -> String {
+    format!("it is not known whether {} has a newer backup: {why:#}", path.display())
+}
+
 fn paths_in(target: &Path) -> impl Iterator<Item = PathBuf> {
-    let all = target.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    all.filter(|path| path.is_dir() && !path.ends_with("lost+found") && !backup_target::is_marked(path))
+    target.read_dir().into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Whether a path in a target is a directory, and no target itself.
+fn is_sibling(path: &Path) -> bool {
+    path.is_dir() && !path.ends_with("lost+found") && !backup_target::is_marked(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_names_each_directory_that_hangs_or_cannot_be_read() {
+        let target = tempfile::tempdir().unwrap();
+        let manifest = |name: &str| {
+            std::fs::create_dir(target.path().join(name)).unwrap();
+            target.path().join(name).join("manifest.json")
+        };
+        for name in ["hangs", "hangs-too"] {
+            rustix::fs::mkfifoat(rustix::fs::CWD, manifest(name), rustix::fs::Mode::RWXU).unwrap();
+        }
+        std::fs::write(manifest("broken"), "{").unwrap();
+        manifest("empty");
+        let unread = Trails::scan_within(target.path(), Duration::from_millis(100)).unread;
+        for name in ["hangs", "hangs-too", "broken"] {
+            assert!(unread.iter().any(|line| line.contains(&format!("/{name} has"))), "{unread:?}");
+        }
+    }
 }
