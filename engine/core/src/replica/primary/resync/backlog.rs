@@ -29,11 +29,14 @@ pub(super) struct Backlog {
     /// The most blocks, judged by the answers so far. A late answer makes no room for another write. An answer in time
     /// makes room for two, so that the limit doubles with each round trip.
     limit: u64,
+    /// The largest backlog since the last late answer. The limit grows to at most twice that, because quick answers to
+    /// a few writes say nothing about a burst.
+    peak: u64,
 }
 
 impl Backlog {
     pub(super) fn new() -> Self {
-        Self { writes: BTreeMap::new(), blocks: 0, limit: CHUNK_BLOCKS }
+        Self { writes: BTreeMap::new(), blocks: 0, limit: CHUNK_BLOCKS, peak: 0 }
     }
 
     /// The oldest write, and when it was sent.
@@ -50,6 +53,7 @@ impl Backlog {
         let replaced = self.writes.insert(seq, (blocks, now));
         debug_assert!(replaced.is_none(), "a live write is counted twice");
         self.blocks += blocks.count;
+        self.peak = self.peak.max(self.blocks);
     }
 
     /// Takes the answer to write `seq`. Returns its blocks, or `None` if it is no live write.
@@ -57,11 +61,12 @@ impl Backlog {
         let (blocks, sent) = self.writes.remove(&seq)?;
         self.blocks -= blocks.count;
         debug_assert_eq!(self.writes.is_empty(), self.blocks == 0, "live writes are miscounted");
-        self.limit = if now.since(sent) > LAG_MAX.max(budget) {
-            self.limit.min(self.blocks).max(CHUNK_BLOCKS)
+        if now.since(sent) > LAG_MAX.max(budget) {
+            self.limit = self.limit.min(self.blocks).max(CHUNK_BLOCKS);
+            self.peak = self.blocks;
         } else {
-            self.limit.saturating_add(blocks.count)
-        };
+            self.limit = (self.limit + blocks.count).min(2 * self.peak).max(self.limit);
+        }
         Some(blocks)
     }
 }
@@ -93,6 +98,16 @@ mod tests {
         let counts = [0; 9].map(|_| round_trip(&mut backlog, LAG_MAX, BUDGET));
         assert_eq!(counts, [64, 128, 256, 512, 1024, 2048, 4096, 8192, 8192]);
         assert_eq!([0; 2].map(|_| round_trip(&mut backlog, 2 * LAG_MAX, BUDGET)), [8192, 64]);
+    }
+
+    #[test]
+    fn single_writes_make_no_room_for_a_burst() {
+        let mut backlog = Backlog::new();
+        for seq in 0..10_000 {
+            backlog.sent(WriteSeq(seq), BLOCK, Nanos(0));
+            backlog.answered(WriteSeq(seq), Nanos(0), BUDGET);
+        }
+        assert_eq!(round_trip(&mut backlog, LAG_MAX, BUDGET), 64);
     }
 
     #[test]
