@@ -119,9 +119,9 @@ pub struct AncestryView {
     /// The name of the snapshot before the volume's last finished restore in place. Each later backup records it.
     #[serde(default)]
     pub last_restore: Option<String>,
-    /// When its last rollback has begun, in seconds since 1970.
+    /// The id of its last rollback. Each later backup records it.
     #[serde(default)]
-    pub rolled_back: Option<u64>,
+    pub last_rollback: Option<PointId>,
     /// It was restored since this site has last become the source of its mirror.
     #[serde(default)]
     pub has_restored_as_source: bool,
@@ -178,7 +178,7 @@ impl AncestryView {
                 .filter(is_filled)
                 .cloned(),
             last_restore: fill.and_then(|fill| fill.before.clone()),
-            rolled_back: ancestry.and_then(|it| it.rolled_back),
+            last_rollback: ancestry.and_then(|it| it.last_rollback),
             has_restored_as_source: ancestry.is_some_and(|it| it.has_restored_as_source),
             predecessors: state.protection.predecessors(&volume.name).map(|id| id.to_string()).collect(),
             mirror: part.as_ref().map(|part| MirrorTerm { volume: part.volume.clone(), era: part.era }),

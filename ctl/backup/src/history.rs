@@ -93,6 +93,12 @@ impl Evidence {
             && if image.volume_id == *id { image.restore != *last_restore } else { *has_restored_as_source }
     }
 
+    /// Whether a rollback of the volume has begun since the volume was backed up in this image.
+    pub fn was_rolled_back_since(&self, image: &Image) -> bool {
+        let recorded = image.descent.as_ref().and_then(|descent| descent.rollback);
+        self.record.may_record && image.volume_id == self.record.id && recorded != self.record.last_rollback
+    }
+
     /// The image that the volume would get, as far as that decides on its kin.
     pub(crate) fn image(&self) -> Image {
         let descent = Some(self.descent(String::new(), None, None));
@@ -100,8 +106,15 @@ impl Evidence {
     }
 
     fn descent(&self, branch: String, parent: Option<PointId>, fork: Option<Fork>) -> Box<Descent> {
-        let AncestryView { site, mirror, .. } = &self.record;
-        Box::new(Descent { branch, parent, fork, site: site.clone(), mirror: mirror.clone() })
+        let AncestryView { site, mirror, last_rollback, .. } = &self.record;
+        Box::new(Descent {
+            branch,
+            parent,
+            fork,
+            site: site.clone(),
+            mirror: mirror.clone(),
+            rollback: *last_rollback,
+        })
     }
 }
 

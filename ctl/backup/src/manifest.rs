@@ -135,6 +135,9 @@ pub struct Descent {
     /// Which source of a mirror that cluster was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mirror: Option<MirrorTerm>,
+    /// The id of the volume's last rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rollback: Option<PointId>,
 }
 
 impl std::fmt::Display for Owner {

@@ -215,7 +215,7 @@ impl World {
             made: machine.ancestry.made(directory, machine.lineage).to_vec(),
             restored: machine.ancestry.restored(directory, machine.lineage).cloned(),
             last_restore: machine.last_restore.clone(),
-            rolled_back: None,
+            last_rollback: None,
             has_restored_as_source: machine.ancestry.has_restored_as_source,
             predecessors: Vec::new(),
             mirror: Some(MirrorTerm { volume: "mirror".into(), era: machine.era }),

@@ -164,6 +164,19 @@ fn a_backup_is_as_proven_as_its_oldest_file_and_a_check_is_due_by_that() {
 }
 
 #[test]
+fn a_backup_follows_a_rollback_if_it_has_its_id_whatever_the_clocks_say() {
+    let mut evidence = Evidence::default();
+    evidence.record.may_record = true;
+    let before = evidence.image();
+    assert!(!evidence.was_rolled_back_since(&before));
+    evidence.record.last_rollback = Some(PointId(1));
+    assert!(evidence.was_rolled_back_since(&before) && !evidence.was_rolled_back_since(&evidence.image()));
+    // Such a directory stores no id, so a backup would be due for ever.
+    evidence.record.may_record = false;
+    assert!(!evidence.was_rolled_back_since(&before));
+}
+
+#[test]
 fn the_lock_of_a_deleted_file_does_not_count() {
     let dir = tempfile::tempdir().unwrap();
     let open = || fs::File::create(dir.path().join("lock")).unwrap();

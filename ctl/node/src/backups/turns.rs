@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::backups::{groups_here, is_suspended};
 use blkrepl_api::plans::{PlanView, is_due};
 use blkrepl_api::request::JobEnd;
+use blkrepl_api::snapshots::PointId;
 use blkrepl_cluster::fill::Fill;
 use blkrepl_cluster::plans::{BackupPlan, PlanOp};
 use blkrepl_cluster::service::ServiceSpec;
@@ -35,8 +36,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Situation {
     plan: BackupPlan,
     last_due: u64,
-    /// The volumes that can be backed up, each with what has last filled it, and the time of its last rollback.
-    volumes: Vec<(VolumeId, Option<Fill>, Option<u64>)>,
+    /// The volumes that can be backed up, each with what has last filled it, and the id of its last rollback.
+    volumes: Vec<(VolumeId, Option<Fill>, Option<PointId>)>,
     /// Their services, which a backup describes.
     services: Vec<ServiceSpec>,
 }
@@ -46,9 +47,9 @@ impl Situation {
     pub(crate) fn of(state: &ClusterState, plan: &BackupPlan, now: u64) -> Option<Self> {
         let groups = groups_here(state, plan).into_values();
         let active = groups.filter(|group| !group.iter().any(|volume| is_suspended(state, volume))).flatten();
-        let rolled_back = |id| state.ancestry.get(id).and_then(|ancestry| ancestry.rolled_back);
+        let last_rollback = |id| state.ancestry.get(id).and_then(|ancestry| ancestry.last_rollback);
         let (names, volumes): (BTreeSet<_>, _) =
-            active.map(|it| (&it.name, (it.id, it.fill.clone(), rolled_back(&it.id)))).unzip();
+            active.map(|it| (&it.name, (it.id, it.fill.clone(), last_rollback(&it.id)))).unzip();
         let specs = state.services.by_name.values().map(|service| &service.spec);
         (!names.is_empty()).then(|| Self {
             plan: BackupPlan { trouble: None, ..plan.clone() },

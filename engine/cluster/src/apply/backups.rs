@@ -100,9 +100,9 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
                 state.protection.expect(volume, guards);
             }
         }
-        BackupOp::RolledBack { volume, time } => {
+        BackupOp::RolledBack { volume, id } => {
             if let Some(ancestry) = state.ancestry.get_mut(&volume) {
-                ancestry.rolled_back = Some(time);
+                ancestry.last_rollback = Some(id);
             }
         }
         BackupOp::Vacant { name, guards } => {

@@ -29,9 +29,9 @@ pub struct Ancestry {
     /// The targets that its plans have left, as they were last seen. The one that was left last comes last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left: Vec<Sighting>,
-    /// When its last rollback has begun, in seconds since 1970.
+    /// The random id of its last rollback. Each later backup records it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rolled_back: Option<u64>,
+    pub last_rollback: Option<PointId>,
 }
 
 /// The end of a volume's history at one site of a mirror.

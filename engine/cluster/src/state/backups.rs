@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
@@ -218,8 +219,8 @@ pub enum BackupOp {
     /// A backup of a volume with this name was restored under another name. The volume that takes the name is to have
     /// the guards, unless the name is in use or the cluster knows what it had.
     Vacant { name: String, guards: Guards },
-    /// A rollback of the volume has begun at this time, so earlier backups may hold what an operator has rejected.
-    RolledBack { volume: VolumeId, time: u64 },
+    /// A rollback of the volume with this id has begun, so earlier backups may hold what an operator has rejected.
+    RolledBack { volume: VolumeId, id: PointId },
 }
 
 impl BackupOp {

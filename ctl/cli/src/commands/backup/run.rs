@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::health::quoted;
 use blkrepl_api::plans::{CHECK_INTERVAL_S, GroupView, PlanView, is_due};
-use blkrepl_api::protection::is_in_future;
 use blkrepl_api::request::JobEnd;
 use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, StatusView, client, request};
@@ -349,11 +348,9 @@ fn not_due(job: &Job<'_>, directory: &Directory, plan: &PlanView) -> Result<Opti
 
 /// Whether a rollback of one of the job's volumes has followed the `backup`, and has ended.
 fn is_rolled_back(job: &Job<'_>, backup: Backup<'_>) -> bool {
-    let has_followed = |time| time >= backup.time() && !is_in_future(time, when::now());
     let has_ended = |name| points_of(job.invocation, name).is_ok_and(|points| points.rollback.is_none());
-    let records = || job.evidence.iter().map(|evidence| &evidence.record);
-    records().any(|record| record.rolled_back.is_some_and(has_followed))
-        && records().all(|record| has_ended(&record.name))
+    job.evidence.iter().any(|evidence| backup.0.iter().any(|image| evidence.was_rolled_back_since(image)))
+        && job.evidence.iter().all(|evidence| has_ended(&evidence.record.name))
 }
 
 /// Checks one directory, and records how that has ended.

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::SnapshotRollback;
 use blkrepl_api::size::bytes;
-use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
+use blkrepl_api::snapshots::{PointId, PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::state::backups::BackupOp;
 use blkrepl_cluster::{ClusterOp, Level, User, VolumeRecord};
+use blkrepl_host::random::random_id;
 use blkrepl_membership::cluster::calls::payload::SnapshotStep;
-use blkrepl_membership::events::{NewEvent, wall_seconds};
+use blkrepl_membership::events::NewEvent;
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
@@ -74,19 +75,19 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
             "Other volumes may have begun their rollback: repeat the command before you use any of them";
         return Err(refusal.reworded(|why| if volumes.len() > 1 { format!("{why}. {advice}") } else { why }));
     }
-    // The rollback keeps clients out from now on, and ends in a whole state. If it undoes a finished restore, the end
-    // of the fill makes a backup due, because the newest one holds what the operator has rejected.
+    // The rollback keeps clients out from now on, and ends in a whole state. If it undoes a restore, the volume no
+    // longer goes on from the restored backup.
     let undoes =
         |volume: &VolumeRecord| volume.fill.iter().any(|fill| fill.before.as_ref() == Some(&target.name));
     for volume in volumes.iter().filter(|volume| volume.before_restore().is_some() || undoes(volume)) {
         let unfinished = volume.unfinished().map(|fill| fill.source);
         ops.cluster.submit(ClusterOp::SetFill { volume: volume.id, unfinished, fill: None }).await?;
     }
-    // So does any other rollback, once it has ended.
-    for volume in volumes.iter().filter(|volume| state.ancestry.contains_key(&volume.id)) {
-        if state.level >= Level::BRANCHES {
-            let op = BackupOp::RolledBack { volume: volume.id, time: wall_seconds() };
-            ops.cluster.submit(ClusterOp::Backup(op)).await?;
+    // A backup is due when the rollback has ended, because the newest one holds what the operator has rejected.
+    if state.level >= Level::BRANCHES {
+        let id = PointId(random_id().map_err(Refusal::failed)?);
+        for volume in volumes.iter().filter(|volume| state.ancestry.contains_key(&volume.id)) {
+            ops.cluster.submit(ClusterOp::Backup(BackupOp::RolledBack { volume: volume.id, id })).await?;
         }
     }
     for (snapshots, line) in all.iter().zip(&lines).filter(|(snapshots, _)| snapshots.rollback.is_none()) {
@@ -155,7 +156,7 @@ fn endangered<'a>(snapshots: &'a VolumeSnapshots, target: &PointView, written: u
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_snapshots::{Origin, PointId};
+    use blkrepl_snapshots::Origin;
 
     use super::*;
 
