@@ -296,7 +296,7 @@ prop_compose! {
         let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on,
             ..security::TlsView::default() };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
-            requires_backups: false, hosts: Vec::new(), lease_ms: Some(1500),
+            requires_backups: false, empty_plans: Default::default(), hosts: Vec::new(), lease_ms: Some(1500),
             health: None, maintenance: None, mirrors: Vec::new(), jobs: Vec::new() }
     }
 }

@@ -10,6 +10,7 @@ use crate::backups::BackupStatus;
 use crate::checksums::ChecksumView;
 use crate::findings::HealthView;
 use crate::jobs::{JobView, WishView};
+use crate::labels::Labels;
 use crate::mirrors::MirrorView;
 use crate::protection::{ScheduleStatus, SnapshotStatus};
 use crate::settings::{OptionsView, SettingsView};
@@ -57,6 +58,9 @@ pub struct StatusView {
     /// A volume without regular backups is a finding; absent if not.
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub requires_backups: bool,
+    /// The backup plans whose labels no volume has, each with those labels; absent if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub empty_plans: BTreeMap<String, Labels>,
     /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
     #[serde(default)]
     pub maintenance: Option<u64>,
@@ -256,7 +260,7 @@ pub struct VolumeView {
     pub lost_protection: crate::backups::Guards,
     /// Its labels.
     #[serde(default)]
-    pub labels: blkrepl_cluster::labels::Labels,
+    pub labels: Labels,
     /// The command that gives or gave it its content, such as a restore; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill: Option<blkrepl_cluster::fill::Fill>,

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use blkrepl_cluster::Level;
 use blkrepl_core::mutation::{Mutation, mutated};
 
-use super::FindingKind as K;
 use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
+use super::{FindingKind as K, listed};
 use crate::backups::{Former, FormerPlan, Guard, Had, LateTimer, OpenFork, Removal, TargetStatus};
 use crate::groups::Groups;
 use crate::services::ServiceView;
@@ -58,6 +58,25 @@ pub(super) fn of_volume(status: &StatusView, groups: &Groups<'_>, volume: &Volum
         found.push((K::Unprotected, format!("volume {name} has no backup plan"), advice));
     }
     found
+}
+
+/// The finding about the plans whose labels no volume has, as after a typing error.
+pub(super) fn of_empty_plans(status: &StatusView) -> Option<Found> {
+    // A mirror carries no labels, so such a plan of a standby waits for a switch.
+    if status.feature_level < K::BackupPlanEmpty.level().into() || status.mirrors.iter().any(is_standby) {
+        return None;
+    }
+    let (plan, labels) = status.empty_plans.first_key_value()?;
+    let labels = labels::text(labels);
+    let mut text = format!("backup plan {plan} backs nothing up, because no volume has the label {labels}");
+    let others = Vec::from_iter(status.empty_plans.keys().skip(1));
+    text.extend((!others.is_empty()).then(|| format!(" (also: {})", listed(&others))));
+    let advice = format!(
+        "label its volumes with `blkrepl volume set VOLUME --label {}`, or correct the plan with `blkrepl backup plan \
+         {plan} --label KEY=VALUE`",
+        quoted(&labels)
+    );
+    Some((K::BackupPlanEmpty, text, advice))
 }
 
 /// True if each replica of the volume has failed or is blank, or its node does not answer.

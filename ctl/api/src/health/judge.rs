@@ -163,6 +163,9 @@ impl Judge<'_> {
                 self.add(kind, &mirror.name, text, advice);
             }
         }
+        if let Some((kind, text, advice)) = super::backups::of_empty_plans(status) {
+            self.add(kind, "", text, advice);
+        }
         for (kind, text, advice) in super::certificates::of_cluster(&status.tls) {
             self.add(kind, "", text, advice);
         }

@@ -99,7 +99,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::ProtectionLost => {
             volume.lost_protection = [(Guard::Mirror, String::from("the mirror shop").into())].into()
         }
-        K::Unprotected | K::HalfProtected => expose(kind, status),
+        K::Unprotected | K::HalfProtected | K::BackupPlanEmpty => expose(kind, status),
         K::MirrorSplit => status.mirrors.push(mirror(MirrorRole::Superseded, Some(45))),
         K::MirrorSwitching => status.mirrors.push(mirror(MirrorRole::Leaving, Some(45))),
         K::MirrorBlocked => {
@@ -235,10 +235,13 @@ fn doubt(kind: K, status: &mut StatusView) {
     }
 }
 
-/// Leaves the volume without protection, or else a second volume of the service.
+/// Leaves the volume without protection, or a second volume of the service, or a plan without a volume.
 fn expose(kind: K, status: &mut StatusView) {
     status.feature_level = kind.level().into();
     status.requires_backups = kind == K::Unprotected;
+    if kind == K::BackupPlanEmpty {
+        status.empty_plans.insert("gold".into(), [("tier".into(), "Gold".into())].into());
+    }
     if kind == K::HalfProtected {
         status.volumes = cluster(2).volumes;
         status.services[0].volumes = vec!["v00".into(), "v01".into()];

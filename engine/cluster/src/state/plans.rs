@@ -154,6 +154,14 @@ impl ClusterState {
         })
     }
 
+    /// The plans that cover no volume, by their names. Only a plan with labels can be one.
+    pub fn empty_plans(&self) -> impl Iterator<Item = (&String, &BackupPlan)> {
+        self.plans.by_name.iter().filter(|(_, plan)| {
+            !plan.labels.is_empty()
+                && self.volumes.values().all(|volume| self.planned_place(plan, volume).is_none())
+        })
+    }
+
     /// The directories of a plan, each with the volumes that are backed up there at one instant.
     #[must_use]
     pub fn planned_groups(&self, plan: &BackupPlan) -> BTreeMap<String, Vec<&VolumeRecord>> {

@@ -120,6 +120,7 @@ fn after_a_swap_of_names_a_restore_names_the_directory_of_the_present_volume() {
         }
         let typo = must("backup plan gold --label tier=Gold --to DIR --every 366d")?;
         ensure!(typo.to_string().contains("has tier=gold"), "{typo}");
+        findings(cluster, &["backup_plan_empty"])?;
         must("backup plan gold --label tier=gold")?;
         findings(cluster, &[])?;
         must("backup plan gold --off")?;

@@ -80,6 +80,11 @@ impl Gathered<'_> {
             hosts: Vec::new(),
             jobs: self.jobs(),
             requires_backups: self.state.plans.are_required,
+            empty_plans: self
+                .state
+                .empty_plans()
+                .map(|(name, plan)| (name.clone(), plan.labels.clone()))
+                .collect(),
             maintenance: self.state.services.maintenance,
             missing: Vec::new(),
             health: None,

@@ -149,6 +149,7 @@ finding_kinds! {
     BackupMissing = "backup_missing", Warn, Volume, Fact, PLANS, "no backup yet";
     BackupRuleChanged = "backup_rule_changed", Warn, Volume, Fact, BRANCHES, "backups about to be removed";
     BackupRoomLow = "backup_room_low", Warn, Volume, Risk, BRANCHES, "no room for a full backup";
+    BackupPlanEmpty = "backup_plan_empty", Warn, Cluster, Risk, BRANCHES, "a backup plan covers nothing";
     ProtectionLost = "protection_lost", Warn, Volume, Risk, BRANCHES, "protection lost";
     HalfProtected = "half_protected", Warn, Service, Risk, PLANS, "half protected";
     Unprotected = "unprotected", Warn, Volume, Risk, PLANS, "unprotected";
