@@ -49,6 +49,27 @@ fn a_restore_in_place_reaches_the_standby_and_the_plan_follows_a_switch() {
 }
 
 #[test]
+fn the_first_restore_in_a_new_cluster_requires_backups_again_and_a_later_one_does_not() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped("restore_required", &reason);
+    }
+    let lost = Site::NEAR_ALONE;
+    let new = Site::FAR_ALONE;
+    with_sites("restore_required", [lost, new], MIB, |fleet| {
+        lost.must(fleet, "backup require on")?;
+        for (volume, is_required) in [("db", true), ("wal", false)] {
+            let dir = fleet.home(volume).display().to_string();
+            lost.must(fleet, &format!("backup {volume} --to {dir}"))?;
+            new.must(fleet, &format!("restore --from {dir}"))?;
+            let status: Value = serde_json::from_str(&new.must(fleet, "status --json")?.stdout)?;
+            ensure!((status["requires_backups"] == true) == is_required, "{status}");
+            new.must(fleet, "backup require off")?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_standby_backs_up_its_own_volume_which_returns_to_its_provisioner() {
     if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
         return skipped("mirror_own", &reason);

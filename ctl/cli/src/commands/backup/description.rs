@@ -19,7 +19,8 @@ pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<Strin
     let present = Present::with_volumes(invocation, &names)?;
     // An earlier release may not read a description with owners.
     let has_owners = present.status.feature_level >= Level::BRANCHES.into();
-    let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, .. } = present.wished();
+    let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, requires_backups, .. } =
+        present.wished();
     volumes.retain(|name, _| is_meant(name));
     services.retain(|_, service| service.spec.volumes.iter().any(|used| is_meant(&used.name)));
     schedules.retain(|first, schedule| is_meant(first) || schedule.with.iter().any(is_meant));
@@ -36,6 +37,7 @@ pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<Strin
         plans,
         mirrors,
         clients: if has_owners { provisioners(views) } else { BTreeMap::new() },
+        requires_backups,
         ..Setup::default()
     })))
 }

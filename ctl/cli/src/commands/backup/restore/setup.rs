@@ -149,6 +149,13 @@ impl Restore<'_> {
                 .into(),
             );
         }
+        // Only in a new cluster, because the operator of any other one may have turned that off since.
+        let is_new = status.volumes.iter().all(|volume| is_restored(&volume.name))
+            && parts[0].image.site() != status.cluster.as_deref();
+        if is_new && setup.requires_backups == Some(true) && !status.requires_backups {
+            lines.push("health warns of volumes without regular backups, as in the former cluster".into());
+            requests.push(request::BackupRequire { on: true }.into());
+        }
         if !self.args.confirm.is_dry_run() {
             for request in requests.iter() {
                 self.invocation.finish(request, ANSWER_TIMEOUT, None).map_err(|error| {
