@@ -49,7 +49,7 @@ pub(crate) fn strictly<'de, D: Deserializer<'de>>(from: D) -> Result<PlanSpec, D
         groups: Vec::new(),
         trouble: None,
         consent: None,
-        former: Some(String::new()),
+        former: vec![String::new()],
     };
     let known = serde_json::to_value(&view).map_err(D::Error::custom)?;
     match given.as_object().into_iter().flat_map(Map::keys).find(|field| known.get(field).is_none()) {
@@ -76,9 +76,9 @@ pub struct PlanView {
     /// When an operator has agreed that the present rule removes backups at once, in seconds since 1970.
     #[serde(default)]
     pub consent: Option<u64>,
-    /// The name that it had before `apply` renamed it; absent if it had none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub former: Option<String>,
+    /// The names that it had before `apply` renamed it; absent if it had none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<String>,
 }
 
 /// Volumes that a plan backs up at one instant, to one directory.

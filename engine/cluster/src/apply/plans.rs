@@ -10,6 +10,9 @@ use crate::state::plans::{BackupPlan, PLANS_MAX, PlanOp};
 use crate::state::services::record::short_line;
 use crate::state::{ClusterState, labels};
 
+/// The most former names of a plan on record. A job hands their backups over as soon as it finds the target.
+const FORMER_NAMES_MAX: usize = 8;
+
 pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused> {
     if state.level < Level::PLANS {
         return Err(Refused::NeedsLevel);
@@ -17,14 +20,15 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
     match op {
         PlanOp::Set(name, mut plan) => {
             check(state, &name, &plan)?;
-            if (plan.consent.is_some() || plan.former.is_some()) && state.level < Level::BRANCHES {
+            if (plan.consent.is_some() || !plan.former.is_empty()) && state.level < Level::BRANCHES {
                 return Err(Refused::NeedsLevel);
             }
             super::protection::follow_plan(state, &name, &plan);
             if let Some(old) = state.plans.by_name.remove(&name) {
                 // A repeated command must not hide a failure.
                 plan.trouble = if old.mark == plan.mark { old.trouble.clone() } else { None };
-                plan.former = plan.former.take().or_else(|| old.former.clone());
+                plan.former.splice(..0, old.former.iter().filter(|former| **former != name).cloned());
+                plan.former.drain(..plan.former.len().saturating_sub(FORMER_NAMES_MAX));
                 release(state, &old, Some(&plan).filter(|new| new.mark == old.mark).map(|new| &**new));
             }
             state.plans.by_name.insert(name, *plan);
@@ -43,7 +47,7 @@ pub(super) fn apply(state: &mut ClusterState, op: PlanOp) -> Result<(), Refused>
         PlanOp::Require(is_on) => state.plans.are_required = is_on,
         PlanOp::Replace(..) if state.level < Level::BRANCHES => return Err(Refused::NeedsLevel),
         PlanOp::Replace(former, name, mut plan) => {
-            plan.former = Some(former.clone());
+            plan.former = vec![former.clone()];
             let mut next = state.clone();
             // Under its new name, the plan keeps the records of its targets.
             if let Some(old) = next.plans.by_name.remove(&former)
@@ -207,7 +211,9 @@ mod tests {
         assert!(c.state.backups[&VOL].by_place.contains_key("/a"));
         assert_eq!(Vec::from_iter(c.state.plans.by_name.keys()), ["b"]);
         c.must(set("b", plan("/a")));
-        assert_eq!(c.state.plans.by_name["b"].former.as_deref(), Some("a"));
+        assert_eq!(c.state.plans.by_name["b"].former, ["a"]);
+        c.must(ClusterOp::Plan(PlanOp::Replace("b".into(), "c".into(), Box::new(plan("/a")))));
+        assert_eq!(c.state.plans.by_name["c"].former, ["a", "b"]);
     }
 
     #[test]

@@ -53,9 +53,9 @@ pub struct BackupPlan {
     /// [`Level::BRANCHES`](crate::Level::BRANCHES).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consent: Option<u64>,
-    /// The name that the plan had before. The backups of that name in its target are the plan's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub former: Option<String>,
+    /// The names that the plan had before, oldest first. The backups of those names in its target are the plan's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<String>,
 }
 
 /// A change of plans.

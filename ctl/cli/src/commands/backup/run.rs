@@ -244,10 +244,11 @@ impl BackupRunArgs {
             record.holdings(&directory, None);
             job.has_gone_back = record.has_gone_back();
             job.ask_volumes(&mut directory, false)?;
-            if let Some(former) = plan.former.clone().map(Owner::Plan)
-                && directory.manifest().has_owner(&former)
-            {
-                directory.change(|manifest| manifest.hand_over(&former, &Owner::Plan(plan.name.clone())))?;
+            for former in plan.former.iter().cloned().map(Owner::Plan) {
+                if directory.manifest().has_owner(&former) {
+                    directory
+                        .change(|manifest| manifest.hand_over(&former, &Owner::Plan(plan.name.clone())))?;
+                }
             }
             let mut taken = match not_due(&job, &directory, plan)? {
                 Some(time) => Taken { skipped: true, time: Some(time), ..Taken::default() },
