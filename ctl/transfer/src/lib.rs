@@ -26,8 +26,11 @@ mod writer;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use blkrepl_api::jobs::JobState;
 use blkrepl_api::snapshots::{PointId, PointView, VolumeSnapshots};
 use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeView, request};
+use blkrepl_cluster::Level;
+use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 pub use blkrepl_stream::Run;
@@ -41,6 +44,8 @@ pub use self::writer::VolumeWriter;
 
 /// How long to wait for a client to leave. An attachment stays on record for 4 s, and for 9 s if its client was killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the wait for the attachment of a silent restore is repeated.
+const LEAVING_TRIES_MAX: usize = 5;
 /// Pause between two looks at the cluster, or for a signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,6 +61,26 @@ pub fn wait_unused(admin: &Admin, volume: &str, interrupt: &Interrupt) -> Result
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// As [`wait_unused`], but also outwaits a restore that has died with its node, whose attachment lasts for a minute.
+pub fn outwait_restore(admin: &Admin, volume: &VolumeView, interrupt: &Interrupt) -> Result<()> {
+    let name = &volume.name;
+    let is_silent = || {
+        admin.partial_status(&[]).is_ok_and(|status| {
+            let mut jobs = status.jobs.iter().filter(|job| job.volumes.contains(name));
+            status.feature_level >= Level::JOBS.into() && jobs.all(|job| job.state != JobState::Running)
+        })
+    };
+    for _ in 0..LEAVING_TRIES_MAX {
+        match wait_unused(admin, name, interrupt) {
+            Err(_) if volume.unfinished().is_some() && !interrupt.is_set() && is_silent() => {
+                console::err(format_args!("waiting until the last restore has let go of {name}"));
+            }
+            result => return result,
+        }
+    }
+    wait_unused(admin, name, interrupt)
 }
 
 /// The points of one volume.

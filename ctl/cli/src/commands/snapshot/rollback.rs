@@ -7,6 +7,8 @@ use blkrepl_api::snapshots::{PointName, text};
 use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, render, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::outwait_restore;
 use clap::Args;
 
 use crate::help::examples;
@@ -36,6 +38,11 @@ pub(crate) struct SnapshotRollbackArgs {
 impl SnapshotRollbackArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let PointName { volumes, name } = &self.point;
+        // Health advises this command after a restore has died.
+        let found = volumes.iter().filter_map(|volume| invocation.volume_by_name_or_id(volume).ok());
+        for volume in found.filter(|volume| volume.unfinished().is_some()) {
+            let _the_node_refuses = outwait_restore(invocation, &volume, &Interrupt::default());
+        }
         let request = self.confirm.confirmed(invocation, |dry_run| request::SnapshotRollback {
             volumes: volumes.clone(),
             name: name.clone(),

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::{is_lost, mirror_of};
-use blkrepl_api::jobs::JobState;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::protection::BEFORE_RESTORE;
 use blkrepl_api::recovery::newer_at_far_site;
@@ -23,8 +22,8 @@ use blkrepl_cluster::{Level, Refused, User};
 use blkrepl_host::console;
 use blkrepl_host::random::random_id;
 use blkrepl_transfer::{
-    Comparer, GrowingClaim, Run, VolumeWriter, go_on, is_blank, outwait_writer, points_of, retold,
-    wait_unused,
+    Comparer, GrowingClaim, Run, VolumeWriter, go_on, is_blank, outwait_restore, outwait_writer, points_of,
+    retold,
 };
 
 use super::super::points::patiently;
@@ -36,9 +35,6 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long nodes that have just started may take to serve a volume, or to find that its replicas have failed.
 const SETTLING_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How often the wait for the attachment of a silent restore is repeated.
-const LEAVING_TRIES_MAX: usize = 5;
 
 /// False if the volume has no content to keep: it has lost all its copies, or has got blank ones since.
 fn keeps_content(status: &StatusView, volume: &VolumeView) -> bool {
@@ -263,7 +259,8 @@ impl Restore<'_> {
         let may_be_used =
             |volume: &&&VolumeView| volume.unfinished().is_some() || !served.contains(&&volume.name);
         for volume in volumes.iter().filter(may_be_used).filter(|volume| !is_lost(status, volume)) {
-            self.wait_for_leaving(volume).map_err(|error| match volume.attached.clone() {
+            let waited = outwait_restore(self.invocation, volume, self.interrupt);
+            waited.map_err(|error| match volume.attached.clone() {
                 Some(host) if volume.unfinished().is_some() => retold(&error, |why| {
                     format!(
                         "{why} for another restore; see `blkrepl job list`. If that command is dead, type \
@@ -279,29 +276,6 @@ impl Restore<'_> {
             })?;
         }
         Ok(lines)
-    }
-
-    /// Waits until no host is attached. The attachment of a restore that has died with its node lasts for a minute.
-    fn wait_for_leaving(&self, volume: &VolumeView) -> Result<()> {
-        let wait = || wait_unused(self.invocation, &volume.name, self.interrupt);
-        let is_silent = || {
-            self.invocation.partial_status(&[]).is_ok_and(|status| {
-                let mut jobs = status.jobs.iter().filter(|job| job.volumes.contains(&volume.name));
-                status.feature_level >= Level::JOBS.into() && jobs.all(|job| job.state != JobState::Running)
-            })
-        };
-        for _ in 0..LEAVING_TRIES_MAX {
-            match wait() {
-                Err(_) if volume.unfinished().is_some() && !self.interrupt.is_set() && is_silent() => {
-                    console::err(format_args!(
-                        "waiting until the last restore has let go of {}",
-                        volume.name
-                    ));
-                }
-                result => return result,
-            }
-        }
-        wait()
     }
 
     /// Does all that comes before the first write. Returns the blocks that differ in each volume.
