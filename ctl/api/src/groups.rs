@@ -20,18 +20,16 @@ pub struct Groups<'a> {
     plans: BTreeMap<&'a str, Vec<&'a str>>,
     /// The volumes that are backed up to each place.
     by_place: BTreeMap<&'a str, Vec<(&'a VolumeView, &'a TargetStatus)>>,
-    /// The names of the volumes that have lost the same backups.
+    /// The names of the volumes that have lost the same backups or the same mirror, by the words for that.
     by_loss: BTreeMap<&'a str, Vec<&'a str>>,
-    /// The names of the volumes that have lost the same mirror.
-    by_lost_mirror: BTreeMap<&'a str, Vec<&'a str>>,
     /// The volumes that are missing from the group of each plan.
     outside: BTreeMap<&'a str, Vec<&'a VolumeView>>,
 }
 
-/// The backups that a volume has lost, in words.
-fn lost_backups(volume: &VolumeView) -> Option<&str> {
+/// The backups that a volume has lost.
+pub(crate) fn lost_backups(volume: &VolumeView) -> Option<&Had> {
     let lost = &volume.lost_protection;
-    Some(&lost.get(&Guard::Backups).or(lost.get(&Guard::MoreBackups))?.words)
+    lost.get(&Guard::Backups).or(lost.get(&Guard::MoreBackups))
 }
 
 impl<'a> Groups<'a> {
@@ -51,11 +49,8 @@ impl<'a> Groups<'a> {
                 }
                 groups.by_place.entry(&target.place).or_default().push((volume, target));
             }
-            if let Some(lost) = lost_backups(volume) {
-                groups.by_loss.entry(lost).or_default().push(&volume.name);
-            }
-            if let Some(mirror) = volume.lost_protection.get(&Guard::Mirror) {
-                groups.by_lost_mirror.entry(&mirror.words).or_default().push(&volume.name);
+            for lost in lost_backups(volume).into_iter().chain(volume.lost_protection.get(&Guard::Mirror)) {
+                groups.by_loss.entry(&lost.words).or_default().push(&volume.name);
             }
             if let Some(plan) = volume.lost_protection.get(&Guard::Group) {
                 groups.outside.entry(&plan.words).or_default().push(volume);
@@ -139,14 +134,9 @@ impl<'a> Groups<'a> {
         names.join(",")
     }
 
-    /// The volumes that have lost the same backups as this one, including it.
-    pub(crate) fn lost_with(&self, volume: &VolumeView) -> &[&'a str] {
-        lost_backups(volume).and_then(|lost| self.by_loss.get(lost)).map_or(&[], Vec::as_slice)
-    }
-
-    /// The volumes that have lost this mirror.
-    pub(crate) fn without_mirror(&self, mirror: &Had) -> &[&'a str] {
-        self.by_lost_mirror.get(&*mirror.words).map_or(&[], Vec::as_slice)
+    /// The volumes that have lost these backups, or this mirror.
+    pub(crate) fn without(&self, lost: &Had) -> &[&'a str] {
+        self.by_loss.get(&*lost.words).map_or(&[], Vec::as_slice)
     }
 
     /// The volumes under whose names another cluster has backed up to this place, separated by commas.

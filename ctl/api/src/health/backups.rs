@@ -9,7 +9,7 @@ use super::mirrors::{is_standby, mirror_of};
 use super::protection::Found;
 use super::{FindingKind as K, listed};
 use crate::backups::{Former, FormerPlan, Guard, Had, LateTimer, OpenFork, Removal, TargetStatus};
-use crate::groups::Groups;
+use crate::groups::{Groups, lost_backups};
 use crate::services::ServiceView;
 use crate::size::bytes;
 use crate::time::{exact_span, span};
@@ -101,10 +101,9 @@ pub fn on_node(node: Option<&String>) -> String {
 
 /// The settings of the first plan that a volume has lost, and does not have again.
 fn lacking_plan(volume: &VolumeView) -> Option<&FormerPlan> {
-    let lost = &volume.lost_protection;
     let is_back =
         |plan: &FormerPlan| volume.targets().iter().any(|target| target.plan.as_ref() == Some(&plan.name));
-    match lost.get(&Guard::Backups).or(lost.get(&Guard::MoreBackups))?.former.as_ref()? {
+    match lost_backups(volume)?.former.as_ref()? {
         Former::Plan(plan) => Some(plan),
         // If the plan that is back has a new name, it is not known which one it replaces.
         Former::Plans(all) if all.iter().any(is_back) => all.iter().find(|plan| !is_back(plan)),
@@ -152,7 +151,7 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
     let name = &volume.name;
     let lost = &volume.lost_protection;
     let alone = [name.as_str()];
-    let group = one_group(groups.lost_with(volume), &alone);
+    let group = one_group(lost_backups(volume).map_or(&[], |had| groups.without(had)), &alone);
     let (same_plan, taken_from) = plan_again(groups, volume, group);
     let command = |(guard, had): (&Guard, &Had)| match (guard, &had.former) {
         // Several plans are advised one after the other.
@@ -172,7 +171,7 @@ fn lost(groups: &Groups<'_>, volume: &VolumeView) -> Option<Found> {
             Some(service) => format!("blkrepl mirror create NAME --service {}", service.name),
             None => format!(
                 "blkrepl mirror create NAME --volumes {}",
-                one_group(groups.without_mirror(had), &alone).join(",")
+                one_group(groups.without(had), &alone).join(",")
             ),
         },
         (Guard::Grants, _) => format!("blkrepl volume grant {name} --to HOST"),
