@@ -71,6 +71,25 @@ fn a_volume_whose_only_node_is_dead_is_restored_on_another_and_that_node_follows
 }
 
 #[test]
+fn a_copy_is_restored_while_the_first_data_node_is_dead() {
+    with_backups("backup_first_dead", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
+        model.touch(cluster)?;
+        json(command(cluster, "n1", dir, "backup vol0 --to DIR"))?;
+        cluster.kill("n1")?;
+        wait_for("the refusal", FAILOVER_LIMIT, || {
+            refused(
+                &finish(command(cluster, "n2", dir, "volume create new --size 1MiB"))?,
+                &["first in --replicas"],
+            )
+        })?;
+        json(command(cluster, "n2", dir, "restore --from DIR --as copy"))?;
+        check_volume(cluster, "copy", &model.content)
+    });
+}
+
+#[test]
 fn a_lost_volume_is_restored_although_its_service_is_enabled() {
     with_backups("backup_lost_served", ClusterOptions::sized(MIB as u64), |cluster, top| {
         let mut model = Model::blank("vol0", MIB, 1);

@@ -134,7 +134,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
 /// Chooses the locations of a new volume on the nodes `named`, has the nodes inspect them, and reserves the locations.
 async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) -> Result<Plan, Refusal> {
     let state = ops.state();
-    let (first, nodes) = replicas(&state, named)?;
+    let (mut first, nodes) = replicas(&state, named)?;
     let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
     let locations = locations::of_new(&state, wanted, &nodes)?;
     let mut new = NewVolume { locations, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
@@ -164,6 +164,11 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
             Err(CallError::Unanswered(why)) if place.disk.is_some() => return Err(why.clone()),
             Err(_) => {}
         }
+    }
+    // A volume that is filled starts from no disk, so any node that answers may be its first member.
+    if wanted.fill.is_some() && named.is_empty() && overwrite.is_empty() {
+        let answering = results.iter().filter(|(_, result)| result.is_ok()).map(|(id, _)| *id);
+        first = answering.min_by_key(|id| (*id != first, !state.does_full_part(*id))).unwrap_or(first);
     }
     let tight = results.iter().find(|(_, result)| result.as_ref().is_ok_and(|found| found.is_tight));
     let sums = described.fit(&state, &wanted.volume, tight.map(|(id, _)| *id));
@@ -481,6 +486,9 @@ impl DiskSurvey<'_> {
         }
         if start_from || !give_up.is_empty() {
             text += ". To start the volume from what a disk holds, name its node first in --replicas";
+        }
+        if matches!(self.asked.get(&self.first), Some(Examination::Away(_))) && self.asked.len() > 1 {
+            text += ". To begin without that node, name another one first in --replicas";
         }
         Err(kind.with(text))
     }
