@@ -166,7 +166,16 @@ fn a_service_that_is_pointed_at_restored_copies_keeps_its_protection_and_its_way
         has(2)?;
         findings(cluster, &[])?;
         let first = format!(" --at {}", file_of(&listed(dir)?[0]));
-        for (at, volumes) in [("", ["db2", "wal2"]), (&*first, ["vol0", "wal"])] {
+        let advice = "--volume vol0,wal --as db2,wal2";
+        refused(
+            &finish(command(cluster, "n1", dir, &format!("restore --from shop --in-place{first}")))?,
+            &[advice],
+        )?;
+        for (at, volumes) in [
+            (String::new(), ["db2", "wal2"]),
+            (format!("{first} {advice}"), ["db2", "wal2"]),
+            (format!("{first} --volume vol0,wal"), ["vol0", "wal"]),
+        ] {
             let told = must(&format!("restore --from shop --in-place --dry-run{at}"))?;
             let names = BTreeSet::from_iter(items(&told["volumes"]).iter().map(|volume| text(&volume["as"])));
             ensure!(names == volumes.into(), "{told}");

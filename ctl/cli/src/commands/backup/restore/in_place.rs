@@ -50,6 +50,7 @@ impl Restore<'_> {
         let status = self.settled_status(parts)?;
         let (parts, missing) = self.split_off_missing(parts, &status);
         let volumes = parts.iter_mut().map(|part| self.find(part, &status)).collect::<Result<Vec<_>>>()?;
+        self.check_still_used(&status, parts, &volumes)?;
         let names = Vec::from_iter(parts.iter().map(|part| part.name.clone()));
         let enabled = self.enabled_services(&status, &names)?;
         let kept = Vec::from_iter(volumes.iter().filter(|it| keeps_content(&status, it)).map(|it| &*it.name));

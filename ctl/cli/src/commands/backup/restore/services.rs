@@ -2,14 +2,14 @@
 
 use anyhow::Result;
 use blkrepl_api::health::quoted;
-use blkrepl_api::services::{ServiceAction, ServiceState};
+use blkrepl_api::services::{ServiceAction, ServiceState, ServiceView};
 use blkrepl_api::verify::date;
-use blkrepl_api::{Refusal, StatusView, request};
+use blkrepl_api::{Refusal, StatusView, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_transfer::outwait_client;
 
 use super::super::points::patiently;
-use super::super::record;
+use super::super::{description, record};
 use super::{Part, Restore};
 use crate::commands::service::action;
 
@@ -22,6 +22,44 @@ impl Restore<'_> {
             .iter()
             .filter(|service| service.volumes.iter().any(|name| volumes.contains(name)));
         Ok(users.map(|service| service.name.clone()).filter(|name| !stopped.contains(name)).collect())
+    }
+
+    /// Fails if a service of the backup has left all the `volumes` that the parts would overwrite, as for restored
+    /// copies. The restore would seem to succeed, and leave the service's data as it is.
+    pub(super) fn check_still_used(
+        &self,
+        status: &StatusView,
+        parts: &[Part<'_>],
+        volumes: &[&VolumeView],
+    ) -> Result<(), Refusal> {
+        if self.args.volume.is_some() || self.args.names.is_some() || self.args.exactly {
+            return Ok(());
+        }
+        let described = description::read(self.directory, self.backup).services;
+        let is_restored = |name: &String| volumes.iter().any(|volume| volume.name == *name);
+        let has_left = |service: &&ServiceView| {
+            described.contains_key(&service.name)
+                && !service.volumes.is_empty()
+                && !service.volumes.iter().any(is_restored)
+        };
+        let Some(service) = status.services.iter().find(has_left) else { return Ok(()) };
+        let copy_of = |part: &Part<'_>| {
+            let is_copy = |name: &&String| {
+                let fill = status.volume(name).and_then(|volume| volume.fill.as_ref());
+                fill.is_some_and(|fill| fill.original.as_ref() == Some(&part.image.volume_id))
+            };
+            service.volumes.iter().find(is_copy).map(String::as_str)
+        };
+        let copies = parts.iter().map(copy_of).collect::<Option<Vec<_>>>();
+        let former = Vec::from_iter(parts.iter().map(|part| &*part.image.volume)).join(",");
+        Err(Refusal::invalid(format!(
+            "{} is of {former}, but service {} uses {} now. To return the service to that backup, add --volume \
+             {former} --as {}. To overwrite its former volumes instead, add --volume {former}",
+            self.which(),
+            service.name,
+            service.volumes.join(","),
+            copies.map_or_else(|| "NAMES".into(), |names| names.join(","))
+        )))
     }
 
     /// The command that goes on with this restore. `--from` comes last, so a text that is cut short is no command.
