@@ -117,10 +117,14 @@ pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> R
     Ok(())
 }
 
-/// A plan no longer backs the volume up to this place. Only a sighting stays of the record.
+/// A plan no longer backs the volume up to this place. Only a sighting stays of the record, unless a timer is expected
+/// to go on there.
 pub(super) fn leave_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
-    keep_sighting(state, volume, place, |sighting| sighting);
-    forget_place(state, volume, place);
+    let known = state.backups.get(&volume).and_then(|record| record.by_place.get(place));
+    if known.is_none_or(|known| known.expected_timers().next().is_none()) {
+        keep_sighting(state, volume, place, |sighting| sighting);
+        forget_place(state, volume, place);
+    }
 }
 
 /// An operator gives the backups at this place up. A later backup must still not land in the empty mount point.
@@ -188,7 +192,7 @@ mod tests {
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL};
     use crate::state::backups::Holding;
-    use crate::state::plans::{BackupPlan, PlanSettings};
+    use crate::state::plans::{BackupPlan, PlanOp, PlanSettings};
 
     fn record(time: u64, failure: Option<&str>, interval_s: Option<u64>) -> ClusterOp {
         let run = BackupRun { time, place: "/mnt/\nbackup".into() };
@@ -244,6 +248,25 @@ mod tests {
         assert_eq!(expected_after(record(15, Some("full"), Some(7))), [(7, 8)]);
         let forget = BackupOp::ForgetPlace { volume: VOL, place: "/mnt/ backup".into() };
         assert_eq!(expected_after(ClusterOp::Backup(forget)), []);
+    }
+
+    #[test]
+    fn a_timer_beside_a_plan_is_still_expected_when_the_plan_ends_or_moves() {
+        let plan = |to: &str| {
+            let settings = PlanSettings { to: to.into(), ..Default::default() };
+            PlanOp::Set(
+                "db".into(),
+                Box::new(BackupPlan { volumes: vec![VOL], settings, ..Default::default() }),
+            )
+        };
+        for end in [PlanOp::Remove("db".into()), plan("/other")] {
+            let mut c = Cluster::pair();
+            c.must(ClusterOp::RaiseLevel(Level::BRANCHES));
+            c.must(ClusterOp::Plan(plan("/mnt/ backup")));
+            [1, 8].into_iter().for_each(|time| c.must(record(time, None, Some(7))));
+            c.must(ClusterOp::Plan(end));
+            assert_eq!(c.state.backups[&VOL].by_place["/mnt/ backup"].interval_s, Some(7));
+        }
     }
 
     #[test]
