@@ -71,6 +71,30 @@ fn a_volume_whose_only_node_is_dead_is_restored_on_another_and_that_node_follows
 }
 
 #[test]
+fn a_restore_that_has_waited_for_a_forced_promotion_begins_no_fork() {
+    with_backups("backup_forced", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let dir = &top.join("db");
+        let mut model = Model::blank("vol0", MIB, 1);
+        cluster.kill("n2")?;
+        model.touch(cluster)?;
+        json(command(cluster, "n1", dir, "backup vol0 --to DIR"))?;
+        cluster.kill("n1")?;
+        cluster.restart("n2")?;
+        wait_for("a quorum", SYNC_LIMIT, || json(command(cluster, "n2", dir, "backup require off")))?;
+        let mut restore = command(cluster, "n2", dir, "restore --from DIR --in-place")?;
+        let mut restore = Proc::spawn("restore", &mut restore, &top.join("log"))?;
+        wait_until("the wait", SYNC_LIMIT, || restore.output().contains("waiting: the primary"))
+            .with_context(|| restore.output())?;
+        wait_for("the promotion", SYNC_LIMIT, || json(command(cluster, "n2", dir, "promote vol0 --force")))?;
+        ensure!(restore.wait(SYNC_LIMIT)?.success(), "{}", restore.output());
+        check_volume(cluster, "vol0", &model.content)?;
+        let next = json(command(cluster, "n2", dir, "backup vol0 --to DIR"))?;
+        ensure!(!text(&next["text"]).contains("DOES NOT GO ON"), "{next}");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_copy_is_restored_while_the_first_data_node_is_dead() {
     with_backups("backup_first_dead", ClusterOptions::sized(MIB as u64), |cluster, top| {
         let dir = &top.join("db");

@@ -446,6 +446,8 @@ impl Restore<'_> {
             self.keep_stopped()?;
         }
         for (part, volume) in parts.iter().zip(volumes) {
+            // The restore may have waited for a forced promotion, which has cleared the first record.
+            self.note_descent(part)?;
             let fill = self.fill_of(part, true);
             outwait_writer(self.invocation, &part.name, &fill.export(&part.name), self.interrupt)?;
             self.record(volume, Some(fill.source), Some(fill))?;
