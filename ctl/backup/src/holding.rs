@@ -218,7 +218,10 @@ impl<'m> Survey<'m> {
         if holding.has_vanished {
             let why = "backups or pins have vanished: the directory was emptied or replaced, or has gone back in \
                        time. No rule removes a backup until `backup check` accepts that, and for a day after";
-            holding.damage.get_or_insert_with(|| why.into());
+            // The disks of a timer may take turns, and nothing tells a copy of a directory from its older state.
+            let copies =
+                ". If disks take turns here and one began as a copy, give that one an empty directory";
+            holding.damage.get_or_insert_with(|| format!("{why}{}", if has_plan { "" } else { copies }));
         }
     }
 }
